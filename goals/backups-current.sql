@@ -1,13 +1,11 @@
--- goal:       backups-current
--- summary:    Every change to a repository is backed up after :delay.
--- subject:    repository
--- repair:     back-up
--- triggers:   backup-requested, repair-finished
--- population: SELECT repository_count + 1 FROM features WHERE name = 'backups'
--- breaker:    none
--- batch:      20000 order by due_since
--- health:     routine
--- param:      delay = 5m
+-- summary:  Every change to a repository is backed up after :delay.
+-- repair:   back-up
+-- triggers: requested, repair-finished
+-- requires: backups
+-- breaker:  none
+-- batch:    20000 order by due_since
+-- severity: routine
+-- param:    delay = 5m
 --
 -- The goal is off unless backup.url is set. Changes within :delay share one backup point. A busy
 -- repository is due again at once, so `progress` shows that its last backup was effective.

@@ -1,12 +1,10 @@
--- goal:       backups-expire
--- summary:    Backup chains are deleted :retention after they were superseded.
--- subject:    repository
--- repair:     expire-backups
--- triggers:   repair-finished
--- population: SELECT repository_count + 1 FROM features WHERE name = 'backups'
--- breaker:    100, 5%
--- health:     routine
--- param:      retention = 30d
+-- summary:  Backup chains are deleted :retention after they were superseded.
+-- repair:   expire-backups
+-- triggers: repair-finished
+-- requires: backups
+-- breaker:  100, 5%
+-- severity: routine
+-- param:    retention = 30d
 --
 -- A chain is superseded by a new chain or by the removal of its repository. Each attempt deletes
 -- the repository's oldest one. Whatever this query returns, the repair keeps a live repository's

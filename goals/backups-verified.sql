@@ -1,13 +1,11 @@
--- goal:       backups-verified
--- summary:    Every repository's current backup passed a trial restore within the last :age.
--- subject:    repository
--- repair:     verify-backup
--- triggers:   repair-finished
--- population: SELECT repository_count + 1 FROM features WHERE name = 'backups'
--- breaker:    none
--- batch:      20000 order by verified_at
--- health:     routine
--- param:      age = 30d
+-- summary:  Every repository's current backup passed a trial restore within the last :age.
+-- repair:   verify-backup
+-- triggers: repair-finished
+-- requires: backups
+-- breaker:  none
+-- batch:    20000 order by verified_at
+-- severity: routine
+-- param:    age = 30d
 --
 -- A new chain is verified at once, and every chain again after backup.url has changed. After a
 -- failure, the finding stays open until a chain passes.

@@ -1,10 +1,8 @@
--- goal:       changes-finish
--- summary:    No replica creation or removal is left unfinished.
--- subject:    replica
--- repair:     resume
--- population: replicas
--- param:      after = 1h
--- param:      per_gib = 30m
+-- summary:  No replica creation or removal is left unfinished.
+-- repair:   resume
+-- triggers: none
+-- param:    after = 1h
+-- param:    per_gib = 30m
 --
 -- A worker that crashes leaves its replica in state `creating` or `removing`. Usually the next
 -- attempt continues the work. If there is none, the row would block placement on that fileserver.

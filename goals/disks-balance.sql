@@ -1,16 +1,11 @@
--- goal:       disks-balance
--- summary:    Disk utilization differs by at most :start wherever replicas can move.
--- kind:       balance
--- subject:    replica
--- repair:     rebalance
--- triggers:   fileserver-changed, repair-finished
--- breaker:    none
--- severity:   low
--- health:     routine
--- param:      start = 10%
--- param:      stop = 7%
--- param:      linger = 10m
--- param:      cooldown = 1d
+-- summary:  Disk utilization differs by at most :start wherever replicas can move.
+-- kind:     balance
+-- breaker:  none
+-- severity: routine
+-- param:    start = 10%
+-- param:    stop = 7%
+-- param:    linger = 10m
+-- param:    cooldown = 1d
 --
 -- The query returns the disks to balance and marks those that are overfull. The planner then moves
 -- replicas from the overfull disks to the others. It does not touch disks that are not returned.
@@ -19,7 +14,7 @@
 -- as long as this goal had findings within :linger. A moved replica stays in place for :cooldown.
 WITH disks AS (
   SELECT fileserver_id, utilization - min(utilization) OVER () AS excess
-    FROM fileserver_usage
+    FROM fileserver_status
    WHERE accepts_replicas
 ), progress AS (
   SELECT EXISTS (SELECT 1 FROM findings WHERE goal = :goal)

@@ -1,9 +1,7 @@
--- goal:       events-delivered
--- summary:    Every push event and notification is delivered within :after.
--- subject:    key
--- population: SELECT repository_count + 1 FROM features WHERE name = 'webhooks'
--- reason:     an event of {repository} is undelivered: {error}
--- param:      after = 5m
+-- summary:  Every push event and notification is delivered within :after.
+-- triggers: none
+-- requires: webhooks
+-- param:    after = 5m
 --
 -- Returns one row per webhook, with its oldest event. Only the first push to each repository has a
 -- due_at; the others wait for it.
@@ -14,6 +12,8 @@ WITH overdue AS (
    GROUP BY webhook
 )
 SELECT 'webhook ' || o.webhook AS key, o.delayed_repositories, e.repository, e.created_at,
-       e.failures, COALESCE(e.error, 'no controller has tried to send it') AS error
+       e.failures, e.error,
+       'an event of ' || COALESCE(e.repository, 'the fleet') || ' is undelivered: '
+           || COALESCE(e.error, 'no controller has tried to send it') AS reason
   FROM overdue o
   JOIN webhook_events e ON e.id = o.oldest_id;

@@ -1,12 +1,7 @@
--- goal:       fileservers-evacuate
--- summary:    Evacuated and moved replicas are removed once they are no longer needed.
--- subject:    replica
--- repair:     evacuate
--- triggers:   replica-added, replication-changed, fileserver-changed, repair-finished
--- timeout:    60s
--- population: replicas
--- scope:      candidates
--- health:     routine
+-- summary:  Evacuated and moved replicas are removed once they are no longer needed.
+-- repair:   evacuate
+-- triggers: replica-added, replication-changed, fileserver-changed, repair-finished
+-- severity: routine
 --
 -- Other goals create the replacements first. An abandoned removal has the highest priority, because
 -- until it finishes the replica may be either in place or in quarantine.

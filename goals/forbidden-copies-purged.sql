@@ -1,16 +1,13 @@
--- goal:       forbidden-copies-purged
--- summary:    No quarantined replica stays on a fileserver that a strict placement rule forbids.
--- subject:    replica
--- repair:     purge
--- triggers:   replica-quarantined, replica-added, fileserver-changed, repair-finished
--- population: replicas
--- breaker:    none
--- health:     routine
--- reason:     quarantined on a fileserver that {rule} forbids
+-- summary:  No quarantined replica stays on a fileserver that a strict placement rule forbids.
+-- repair:   purge
+-- triggers: replica-quarantined, replica-added, fileserver-changed, repair-finished
+-- breaker:  none
+-- severity: routine
 --
 -- The copy is kept until the allowed replicas meet the replication factor, also if the repository
 -- was removed. Only the oldest entry for each replica is returned.
-SELECT q.repository_id, q.fileserver_id, 140 AS priority, q.path, q.bytes, q.since, q.rule
+SELECT q.repository_id, q.fileserver_id, 140 AS priority, q.path, q.bytes, q.since, q.rule,
+       'quarantined on a fileserver that ' || q.rule || ' forbids' AS reason
   FROM forbidden_copies q
  WHERE q.fileserver_id IN (SELECT id FROM fileservers WHERE health = 'online')
    AND q.allowed_replicas >= q.replication_factor

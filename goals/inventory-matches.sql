@@ -1,10 +1,7 @@
--- goal:       inventory-matches
--- summary:    No in-sync replica is missing from its disk or was changed outside trued.
--- subject:    replica
--- repair:     verify
--- triggers:   inventory-drift, fileserver-changed, repair-finished
--- population: replicas
--- breaker:    none
+-- summary:  No in-sync replica is missing from its disk or was changed outside trued.
+-- repair:   verify
+-- triggers: inventory-drift, fileserver-changed, repair-finished
+-- breaker:  none
 --
 -- Verification records the state on disk, and replicas-match then repairs the replica.
 SELECT repository_id, fileserver_id, since, found || ' on disk' AS reason,

@@ -1,11 +1,9 @@
--- goal:       mirrors-fresh
--- summary:    Every mirror is pulled when it is due.
--- subject:    repository
--- repair:     pull
--- triggers:   pull-requested, repair-finished
--- population: SELECT repository_count FROM features WHERE name = 'mirrors'
--- breaker:    none
--- health:     routine
+-- summary:  Every mirror is pulled when it is due.
+-- repair:   pull
+-- triggers: requested, repair-finished
+-- requires: mirrors
+-- breaker:  none
+-- severity: routine
 --
 -- A mirror stays due until a pull succeeds. Failing mirrors come last, so that an upstream that is
 -- down does not delay the others. `progress` shows that a pull had an effect although the next one
@@ -15,4 +13,7 @@ SELECT m.repository_id, m.url, m.pulled_at, COALESCE(m.pulled_at, 0) AS progress
        COALESCE('the last pull failed: ' || m.error, 'a pull is due') AS reason
   FROM mirrors m
   JOIN repositories p ON p.id = m.repository_id
- WHERE m.due_at <= :now AND p.removed_at IS NULL;
+ WHERE m.due_at <= :now
+   AND p.removed_at IS NULL
+   -- A mirror is not pulled while a storage limit refuses its growth.
+   AND (SELECT reason FROM repository_refusals WHERE repository_id = p.id) IS NULL;

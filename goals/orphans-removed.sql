@@ -1,10 +1,8 @@
--- goal:       orphans-removed
--- summary:    Unneeded orphaned replicas are deleted after :age.
--- subject:    replica
--- repair:     purge
--- population: replicas
--- breaker:    100
--- param:      age = 7d
+-- summary:  Unneeded orphaned replicas are deleted after :age.
+-- repair:   purge
+-- triggers: none
+-- breaker:  100
+-- param:    age = 7d
 --
 -- An untracked replica may be the only remaining one, for example after a database rollback. It is
 -- returned only if its repository has a tombstone or is fully replicated without it. All others

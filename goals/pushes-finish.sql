@@ -1,10 +1,7 @@
--- goal:       pushes-finish
--- summary:    Every in-doubt push is recovered.
--- subject:    repository
--- repair:     recover-push
--- triggers:   push-in-doubt, adoption-requested, fileserver-changed, repair-finished
--- population: repositories
--- param:      after = 5s
+-- summary:  Every in-doubt push is recovered.
+-- repair:   recover-push
+-- triggers: push-in-doubt, requested, fileserver-changed, repair-finished
+-- param:    after = 5s
 --
 -- An expired lease means that the router crashed or lost its database connection. The repository
 -- accepts no other push until this one is recovered. Leases last at most ten minutes; a longer one

@@ -1,11 +1,9 @@
--- goal:       quarantine-purged
--- summary:    Quarantined replicas are deleted after :age.
--- subject:    replica
--- repair:     purge
--- population: replicas
--- breaker:    none
--- health:     routine
--- param:      age = 7d
+-- summary:  Quarantined replicas are deleted after :age.
+-- repair:   purge
+-- triggers: none
+-- breaker:  none
+-- severity: routine
+-- param:    age = 7d
 --
 -- The delay gives operators time to recover a replica that was removed by mistake. A quarantined
 -- replica is kept for as long as its repository has no healthy replica, and for another :age after

@@ -1,12 +1,8 @@
--- goal:       quorums-writable
--- summary:    Full disks leave no repository without a write quorum, while other disks have space.
--- subject:    replica
--- repair:     relocate
--- triggers:   fileserver-changed, repair-finished
--- timeout:    60s
--- population: replicas
--- reason:     its disk is full, and too few other replicas can accept a push
-SELECT r.repository_id, r.fileserver_id, 450 AS priority, r.bytes
+-- summary:  Full disks leave no repository without a write quorum, while other disks have space.
+-- repair:   relocate
+-- triggers: fileserver-changed, repair-finished
+SELECT r.repository_id, r.fileserver_id, 450 AS priority, r.bytes,
+       'its disk is full, and too few other replicas can accept a push' AS reason
   FROM fileservers f
  CROSS JOIN replicas r
  WHERE f.disk_state = 'full' AND f.health = 'online' AND f.counts_for_replication

@@ -1,11 +1,8 @@
--- goal:       removals-evacuate
--- summary:    Evacuating fileservers store no replicas of removed repositories.
--- subject:    replica
--- repair:     move-removed
--- triggers:   fileserver-changed, repository-changed, repair-finished
--- population: replicas
--- breaker:    none
--- health:     routine
+-- summary:  Evacuating fileservers store no replicas of removed repositories.
+-- repair:   move-removed
+-- triggers: fileserver-changed, repository-changed, repair-finished
+-- breaker:  none
+-- severity: routine
 --
 -- These replicas are kept for `trued repo undelete`. A replica that has been copied is out of sync,
 -- which counts as `progress`. If its fileserver is lost, the controller then deletes its row.

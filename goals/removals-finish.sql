@@ -1,12 +1,9 @@
--- goal:       removals-finish
--- summary:    The replicas of a removed repository are deleted after :retention.
--- subject:    replica
--- repair:     purge
--- timeout:    60s
--- population: replicas
--- breaker:    none
--- health:     routine
--- param:      retention = 7d
+-- summary:  The replicas of a removed repository are deleted after :retention.
+-- repair:   purge
+-- triggers: none
+-- breaker:  none
+-- severity: routine
+-- param:    retention = 7d
 --
 -- `trued repo remove` deletes no data, and `trued repo undelete` restores the repository until the
 -- retention period ends. This goal has no circuit breaker because each removal was explicit.

@@ -1,9 +1,6 @@
--- goal:       replicas-match
--- summary:    Every reachable replica has the authoritative refs of its repository.
--- subject:    replica
--- repair:     resync
--- triggers:   replica-stale, fileserver-changed, repair-finished
--- population: replicas
+-- summary:  Every reachable replica has the authoritative refs of its repository.
+-- repair:   resync
+-- triggers: replica-stale, fileserver-changed, repair-finished
 --
 -- The priority is higher when fewer than two healthy replicas remain.
 SELECT r.repository_id, r.fileserver_id, p.bytes, r.version, p.version AS expected_version,

@@ -1,21 +1,16 @@
--- goal:       replicas-not-excess
--- summary:    No repository exceeds its replication factor for longer than :grace.
--- subject:    replica
--- repair:     trim
--- triggers:   replication-changed, repair-finished
--- timeout:    60s
--- population: replicas
--- scope:      candidates
--- reason:     {replicas} replicas (replication factor {replication_factor})
--- health:     routine
--- param:      grace = 1h
+-- summary:  No repository exceeds its replication factor for longer than :grace.
+-- repair:   trim
+-- triggers: replication-changed, repair-finished
+-- severity: routine
+-- param:    grace = 1h
 --
 -- A surplus replica is harmless, so it is removed only after all replicas have been healthy for
 -- :grace. The goal prefers a replica that a placement rule forbids, then the most crowded zone,
 -- then a shared rack, then the fullest disk. It compares disks in steps of 10% so that the choice
 -- is stable between evaluations.
 SELECT repository_id, fileserver_id, 40 AS priority, bytes, replication_factor,
-       replica_count AS replicas
+       replica_count AS replicas,
+       replica_count || ' replicas (replication factor ' || replication_factor || ')' AS reason
   FROM (SELECT *, row_number() OVER (
                     PARTITION BY repository_id
                     ORDER BY forbidden DESC, zone_replicas DESC, shares_rack DESC,

@@ -1,19 +1,16 @@
--- goal:       replicas-packed
--- summary:    Replicas have most objects in one pack, and large replicas are indexed.
--- subject:    replica
--- repair:     repack
--- triggers:   push-burst, repair-finished
--- population: replicas
--- breaker:    none
--- batch:      20000 order by repository_id, fileserver_id
--- health:     routine
--- param:      packs = 50
--- param:      loose = 2000
--- param:      unpacked = 1MiB
--- param:      share = 10%
--- param:      age = 7d
--- param:      size = 64MiB
--- param:      interval = 10m
+-- summary:  Replicas have most objects in one pack, and large replicas are indexed.
+-- repair:   repack
+-- triggers: push-burst, repair-finished
+-- breaker:  none
+-- batch:    20000 order by repository_id, fileserver_id
+-- severity: routine
+-- param:    packs = 50
+-- param:    loose = 2000
+-- param:    unpacked = 1MiB
+-- param:    share = 10%
+-- param:    age = 7d
+-- param:    size = 64MiB
+-- param:    interval = 10m
 --
 -- A repack rewrites the whole replica, so more than :unpacked bytes beside the main pack cause one
 -- only if they exceed :share of the replica, or if the last repack is :age old. A busy repository

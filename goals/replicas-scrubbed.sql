@@ -1,13 +1,10 @@
--- goal:       replicas-scrubbed
--- summary:    Every object in every replica was checked within the last :age.
--- subject:    replica
--- repair:     scrub
--- triggers:   scrub-requested
--- population: replicas
--- breaker:    none
--- batch:      20000 shared by fileserver_id order by last_scrubbed
--- health:     routine
--- param:      age = 30d
+-- summary:  Every object in every replica was checked within the last :age.
+-- repair:   scrub
+-- triggers: requested
+-- breaker:  none
+-- batch:    20000 shared by fileserver_id order by last_scrubbed
+-- severity: routine
+-- param:    age = 30d
 --
 -- Only reading every object detects a flipped bit. A new replica was fully checked when it was
 -- created. `trued repo scrub` requests a scrub by setting scrubbed_at to 0.

@@ -1,12 +1,9 @@
--- goal:       replicas-verified
--- summary:    Every replica was verified against its disk within the last :age.
--- subject:    replica
--- repair:     verify
--- population: replicas
--- breaker:    none
--- batch:      30000 shared by fileserver_id order by last_verified
--- health:     routine
--- param:      age = 7d
+-- summary:  Every replica was verified against its disk within the last :age.
+-- repair:   verify
+-- breaker:  none
+-- batch:    30000 shared by fileserver_id order by last_verified
+-- severity: routine
+-- param:    age = 7d
 --
 -- Out-of-sync replicas are left to replicas-match, and replicas with drift to inventory-matches.
 -- The batch must exceed the number of replicas that become due between two evaluations, which is

@@ -1,15 +1,12 @@
--- goal:       replicas-writable
--- summary:    No full disk keeps a replica out of sync.
--- subject:    replica
--- repair:     relocate
--- triggers:   replica-stale, fileserver-changed, repair-finished
--- population: replicas
--- param:      margin = 1MiB
--- reason:     out of sync, and its disk has no space for the update
+-- summary:  No full disk keeps a replica out of sync.
+-- repair:   relocate
+-- triggers: replica-stale, fileserver-changed, repair-finished
+-- param:    margin = 1MiB
 --
 -- A resync needs space for the difference in size, plus :margin. Replicas that are in sync still
 -- serve reads, so they stay.
-SELECT r.repository_id, r.fileserver_id, 450 AS priority, p.bytes
+SELECT r.repository_id, r.fileserver_id, 450 AS priority, p.bytes,
+       'out of sync, and its disk has no space for the update' AS reason
   FROM replicas r
   JOIN fileservers f ON f.id = r.fileserver_id
   JOIN repositories p ON p.id = r.repository_id

@@ -1,10 +1,7 @@
--- goal:       unreachable-purged
--- summary:    Unreachable objects are deleted from every fileserver after an operator's request.
--- subject:    replica
--- repair:     purge-unreachable
--- triggers:   purge-unreachable-requested, fileserver-changed, replica-added, repair-finished
--- population: replicas
--- breaker:    none
+-- summary:  Unreachable objects are deleted from every fileserver after an operator's request.
+-- repair:   purge-unreachable
+-- triggers: requested, fileserver-changed, replica-added, repair-finished
+-- breaker:  none
 --
 -- An out-of-sync replica waits for its resync, because its refs differ from the authoritative ones.
 -- Other copies wait until a healthy replica has been pruned, which shows that it is complete. An

@@ -31,12 +31,19 @@ fn rows() -> u64 {
 
 fn goal(engine: SqlEngine, rows: u64, max_rows: u64) -> Goal {
     let text = format!(
-        "-- goal: too-many\n-- summary: X.\n-- subject: repository\n-- timeout: 2h\n\
-         -- max-rows: {max_rows}\n--\nWITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 \
-         FROM n WHERE i < {rows})\nSELECT i AS repository_id, 'far too many' AS reason, 3 AS \
-         replication_factor, 2 AS countable FROM n\n"
+        r"-- timeout: 2h
+          WITH RECURSIVE n (i) AS (
+            SELECT 1
+             UNION ALL
+            SELECT i + 1
+              FROM n
+             WHERE i < {rows}
+          )
+          SELECT i AS repository_id, 'far too many' AS reason, 3 AS replication_factor,
+                 2 AS countable
+            FROM n;"
     );
-    Goal::parse(Path::new("goals/too-many.sql"), &text, engine).unwrap()
+    Goal { max_rows, ..Goal::parse(Path::new("goals/too-many.sql"), &text, engine).unwrap() }
 }
 
 /// Evaluates a goal and merges the result as a controller does.
@@ -53,7 +60,6 @@ async fn evaluate(scratch: &ScratchDatabase, source: &GoalEvaluator, goal: &Goal
         backoff: vec![Duration::ZERO],
         stuck_after: 3,
         max_findings: i64::try_from(goal.max_rows).unwrap(),
-        required_evaluations: 1,
         breaker: None,
         step: None,
     };

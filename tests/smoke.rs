@@ -70,8 +70,7 @@ fn up_is_ready_only_if_a_repository_can_be_created() {
 
 #[test]
 fn the_readmes_goal_moves_a_replica_without_warnings() {
-    let (_, block) = include_str!("../README.md").split_once("```sql\n").unwrap();
-    let (goal, _) = block.split_once("```").unwrap();
+    let goal = trued_testkit::recipes::recipe("prod-avoids-rack-1").text;
     let up = LocalFleet::quiet(&[]);
     let is_in_rack_1 = |name: &str| {
         up.replicas(name).iter().any(|replica| replica.rack == "rack-1" && replica.state == "live")

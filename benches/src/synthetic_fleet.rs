@@ -304,6 +304,25 @@ impl SyntheticFleet {
         .await
         .sql_context(context)?;
         tx.query(
+            r"/* synthetic_fleet::sum_owners */
+              INSERT INTO owners (owner, repositories, git_bytes)
+              SELECT owner, count(*), sum(bytes)
+                FROM repositories
+               GROUP BY owner",
+        )
+        .execute()
+        .await
+        .sql_context(context)?;
+        tx.query(
+            r"/* synthetic_fleet::count_owners */
+              UPDATE counters
+                 SET value = (SELECT count(*) FROM owners)
+               WHERE name = 'owners'",
+        )
+        .execute()
+        .await
+        .sql_context(context)?;
+        tx.query(
             r"/* synthetic_fleet::set_fleet_id */
               INSERT INTO fleet (id, fleet_id, checksum_key_id, checksum_key, created_at)
               VALUES (1, $1, 1, $2, $3)

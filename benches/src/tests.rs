@@ -11,6 +11,7 @@ mod rechecks;
 mod restore;
 mod sessions;
 mod single_fault;
+mod vocabulary;
 
 #[test]
 fn median_ignores_input_order() {

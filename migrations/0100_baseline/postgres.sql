@@ -5,6 +5,12 @@ CREATE VIEW clock AS SELECT (extract(epoch FROM clock_timestamp()) * 1000)::bigi
 
 -- == Generated columns ==
 
+-- The name up to its first slash, or all of it. A removed repository keeps its owner. A push
+-- changes neither name, so it does not touch the index.
+ALTER TABLE repositories ADD COLUMN owner TEXT GENERATED ALWAYS AS (
+    split_part(COALESCE(removed_name, name), '/', 1)) STORED;
+CREATE INDEX repositories_by_owner ON repositories (owner, id);
+
 -- Whether placement may choose this fileserver, ignoring free space.
 ALTER TABLE fileservers ADD COLUMN accepts_replicas BOOLEAN GENERATED ALWAYS AS (
     intent = 'serve' AND health = 'online' AND counts_for_replication AND empty_since IS NULL
@@ -27,7 +33,7 @@ ALTER TABLE fileservers ADD COLUMN git_version_number BIGINT GENERATED ALWAYS AS
 -- == Indexes ==
 
 -- Fleet-wide totals skip the far more numerous rows of repositories, users and addresses.
-CREATE INDEX traffic_operations ON traffic_minutes (minute) WHERE dimension = 'operation';
+CREATE INDEX traffic_operations ON traffic (minute) WHERE dimension = 'operation';
 
 -- Listing and prefix search need byte order, but the unique index uses the database's collation.
 CREATE INDEX repositories_by_name ON repositories (name COLLATE "C") WHERE removed_at IS NULL;
@@ -112,6 +118,12 @@ CREATE TRIGGER fileservers_deleted AFTER DELETE ON fileservers
 -- OLD is NULL in an insert, and NEW in a deletion.
 CREATE FUNCTION bases_recount() RETURNS trigger LANGUAGE plpgsql AS $$
 BEGIN
+    UPDATE repositories p
+       SET shared_bytes = s.bytes
+      FROM (SELECT COALESCE(max(shared_bytes), 0) AS bytes
+              FROM replicas
+             WHERE repository_id = COALESCE(NEW.repository_id, OLD.repository_id)) s
+     WHERE p.id = COALESCE(NEW.repository_id, OLD.repository_id) AND p.shared_bytes <> s.bytes;
     -- Inserts and deletions need this lock anyway. Taking it first prevents deadlocks.
     PERFORM 1 FROM counters WHERE name = 'replicas' FOR NO KEY UPDATE;
     UPDATE fileserver_bases SET links = links - 1 WHERE base_id = OLD.base_id AND fileserver_id = OLD.fileserver_id;
@@ -131,3 +143,111 @@ CREATE TRIGGER base_unlinked AFTER DELETE ON replicas
 CREATE TRIGGER base_changed AFTER UPDATE OF base_id, shared_bytes ON replicas
     FOR EACH ROW WHEN (OLD.base_id IS DISTINCT FROM NEW.base_id OR OLD.shared_bytes <> NEW.shared_bytes)
     EXECUTE FUNCTION bases_recount();
+
+-- == Goal events ==
+
+-- Records the time of an event. Pushes and heartbeats change none of the watched columns.
+-- The triggers run at the commit, so that the time is recent when it becomes visible. They never
+-- wait: a transaction that holds the row is committing too, and its time serves for both.
+CREATE FUNCTION record_event() RETURNS trigger LANGUAGE plpgsql AS $$
+DECLARE
+    committed_at BIGINT := extract(epoch FROM statement_timestamp()) * 1000;
+BEGIN
+    UPDATE counters
+       SET value = committed_at
+     WHERE name = (SELECT name
+                     FROM counters
+                    WHERE name = 'event@' || TG_ARGV[0] AND value <> committed_at
+                      FOR NO KEY UPDATE SKIP LOCKED);
+    RETURN NULL;
+END $$;
+CREATE CONSTRAINT TRIGGER repository_added AFTER INSERT ON repositories
+    INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION record_event('repository-changed');
+CREATE CONSTRAINT TRIGGER repository_changed AFTER UPDATE OF name, removed_at, replication_factor ON repositories
+    INITIALLY DEFERRED FOR EACH ROW
+    WHEN ((OLD.name, OLD.removed_at, OLD.replication_factor)
+          IS DISTINCT FROM (NEW.name, NEW.removed_at, NEW.replication_factor))
+    EXECUTE FUNCTION record_event('repository-changed');
+CREATE CONSTRAINT TRIGGER replication_changed AFTER UPDATE OF removed_at, replication_factor ON repositories
+    INITIALLY DEFERRED FOR EACH ROW
+    WHEN (OLD.replication_factor <> NEW.replication_factor
+          OR (OLD.removed_at IS NOT NULL AND NEW.removed_at IS NULL))
+    EXECUTE FUNCTION record_event('replication-changed');
+CREATE CONSTRAINT TRIGGER repository_label_changed AFTER INSERT OR UPDATE OR DELETE ON repository_labels
+    INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION record_event('repository-changed');
+CREATE CONSTRAINT TRIGGER fileserver_added AFTER INSERT ON fileservers
+    INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION record_event('fileserver-changed');
+CREATE CONSTRAINT TRIGGER fileserver_changed AFTER UPDATE OF intent, weight, rack_id, url, lost_at, root_id ON fileservers
+    INITIALLY DEFERRED FOR EACH ROW
+    WHEN ((OLD.intent, OLD.weight, OLD.rack_id, OLD.url, OLD.lost_at, OLD.root_id)
+          IS DISTINCT FROM (NEW.intent, NEW.weight, NEW.rack_id, NEW.url, NEW.lost_at, NEW.root_id))
+    EXECUTE FUNCTION record_event('fileserver-changed');
+CREATE CONSTRAINT TRIGGER fileserver_label_changed AFTER INSERT OR UPDATE OR DELETE ON fileserver_labels
+    INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION record_event('fileserver-changed');
+CREATE CONSTRAINT TRIGGER zone_changed AFTER UPDATE OF zone ON racks
+    INITIALLY DEFERRED FOR EACH ROW
+    WHEN (OLD.zone IS DISTINCT FROM NEW.zone)
+    EXECUTE FUNCTION record_event('fileserver-changed');
+
+-- == Usage of owners ==
+
+CREATE TRIGGER owners_inserted AFTER INSERT ON owners
+    REFERENCING NEW TABLE AS touched FOR EACH STATEMENT EXECUTE FUNCTION rows_counted();
+CREATE TRIGGER owners_deleted AFTER DELETE ON owners
+    REFERENCING OLD TABLE AS touched FOR EACH STATEMENT EXECUTE FUNCTION rows_counted();
+
+CREATE FUNCTION usage_moved() RETURNS trigger LANGUAGE plpgsql AS $$
+BEGIN
+    INSERT INTO usage_changes (owner, repositories, git_bytes, lfs_bytes, shared_bytes)
+    SELECT OLD.owner, -1, OLD.shared_bytes - OLD.bytes, -OLD.lfs_bytes, -OLD.shared_bytes
+     WHERE TG_OP <> 'INSERT' AND OLD.removed_at IS NULL;
+    INSERT INTO usage_changes (owner, repositories, git_bytes, lfs_bytes, shared_bytes)
+    SELECT NEW.owner, 1, NEW.bytes - NEW.shared_bytes, NEW.lfs_bytes, NEW.shared_bytes
+     WHERE TG_OP <> 'DELETE' AND NEW.removed_at IS NULL;
+    RETURN NULL;
+END $$;
+CREATE TRIGGER usage_added_or_deleted AFTER INSERT OR DELETE ON repositories
+    FOR EACH ROW EXECUTE FUNCTION usage_moved();
+CREATE TRIGGER usage_moved AFTER UPDATE OF name, removed_name, removed_at ON repositories FOR EACH ROW
+    WHEN (OLD.owner <> NEW.owner OR (OLD.removed_at IS NULL) <> (NEW.removed_at IS NULL))
+    EXECUTE FUNCTION usage_moved();
+
+CREATE FUNCTION usage_resized() RETURNS trigger LANGUAGE plpgsql AS $$
+BEGIN
+    INSERT INTO usage_changes (owner, repositories, git_bytes, lfs_bytes, shared_bytes)
+    VALUES (NEW.owner, 0, (NEW.bytes - NEW.shared_bytes) - (OLD.bytes - OLD.shared_bytes),
+            NEW.lfs_bytes - OLD.lfs_bytes, NEW.shared_bytes - OLD.shared_bytes);
+    RETURN NULL;
+END $$;
+CREATE TRIGGER usage_resized AFTER UPDATE OF bytes, lfs_bytes, shared_bytes ON repositories FOR EACH ROW
+    WHEN (OLD.owner = NEW.owner AND OLD.removed_at IS NULL AND NEW.removed_at IS NULL
+          AND (OLD.bytes <> NEW.bytes OR OLD.lfs_bytes <> NEW.lfs_bytes OR OLD.shared_bytes <> NEW.shared_bytes))
+    EXECUTE FUNCTION usage_resized();
+
+-- Runs per statement, because a fork copies thousands of rows at once.
+CREATE FUNCTION lfs_recount() RETURNS trigger LANGUAGE plpgsql AS $$
+BEGIN
+    UPDATE repositories p
+       SET lfs_bytes = p.lfs_bytes + (CASE TG_OP WHEN 'INSERT' THEN 1 ELSE -1 END) * t.bytes
+      FROM (SELECT repository_id, sum(bytes) AS bytes
+              FROM touched
+             WHERE state NOT IN ('purging', 'purged')
+             GROUP BY repository_id) t
+     WHERE p.id = t.repository_id;
+    RETURN NULL;
+END $$;
+CREATE TRIGGER lfs_inserted AFTER INSERT ON lfs_objects
+    REFERENCING NEW TABLE AS touched FOR EACH STATEMENT EXECUTE FUNCTION lfs_recount();
+CREATE TRIGGER lfs_deleted AFTER DELETE ON lfs_objects
+    REFERENCING OLD TABLE AS touched FOR EACH STATEMENT EXECUTE FUNCTION lfs_recount();
+
+CREATE FUNCTION lfs_resized() RETURNS trigger LANGUAGE plpgsql AS $$
+BEGIN
+    UPDATE repositories
+       SET lfs_bytes = lfs_bytes + CASE WHEN NEW.state IN ('purging', 'purged') THEN 0 ELSE NEW.bytes END
+                                 - CASE WHEN OLD.state IN ('purging', 'purged') THEN 0 ELSE OLD.bytes END
+     WHERE id = NEW.repository_id;
+    RETURN NULL;
+END $$;
+CREATE TRIGGER lfs_resized AFTER UPDATE OF bytes, state ON lfs_objects
+    FOR EACH ROW WHEN (OLD.bytes <> NEW.bytes OR OLD.state <> NEW.state) EXECUTE FUNCTION lfs_resized();

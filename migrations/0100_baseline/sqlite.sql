@@ -5,6 +5,12 @@ CREATE VIEW clock AS SELECT CAST(unixepoch('subsec') * 1000 AS INTEGER) AS now;
 
 -- == Generated columns ==
 
+-- The name up to its first slash, or all of it. A removed repository keeps its owner. A push
+-- changes neither name, so it does not touch the index.
+ALTER TABLE repositories ADD COLUMN owner TEXT GENERATED ALWAYS AS (
+    substr(COALESCE(removed_name, name), 1, instr(COALESCE(removed_name, name) || '/', '/') - 1)) VIRTUAL;
+CREATE INDEX repositories_by_owner ON repositories (owner, id);
+
 -- Whether placement may choose this fileserver, ignoring free space.
 ALTER TABLE fileservers ADD COLUMN accepts_replicas BOOLEAN GENERATED ALWAYS AS (
     intent = 'serve' AND health = 'online' AND counts_for_replication AND empty_since IS NULL
@@ -27,7 +33,7 @@ ALTER TABLE fileservers ADD COLUMN git_version_number BIGINT GENERATED ALWAYS AS
 -- Fleet-wide totals skip the far more numerous rows of repositories, users and addresses.
 -- The index includes the measures, because a lookup of each row would be several times slower.
 CREATE INDEX traffic_operations
-    ON traffic_minutes (minute, requests, cpu_ms, bytes, wait_ms, cache_hits, queued, shed,
+    ON traffic (minute, requests, cpu_ms, bytes, wait_ms, cache_hits, queued, shed,
                         failed, duration_ms, fileserver_id)
     WHERE dimension = 'operation';
 
@@ -95,6 +101,9 @@ END;
 
 -- A push or a verification that reports the same base as before changes nothing here.
 CREATE TRIGGER base_linked AFTER INSERT ON replicas WHEN NEW.base_id IS NOT NULL BEGIN
+    UPDATE repositories
+       SET shared_bytes = (SELECT COALESCE(max(shared_bytes), 0) FROM replicas WHERE repository_id = NEW.repository_id)
+     WHERE id = NEW.repository_id;
     INSERT INTO fileserver_bases (base_id, fileserver_id, bytes, links)
     SELECT NEW.base_id, NEW.fileserver_id, NEW.shared_bytes, 1
      WHERE NEW.base_id IS NOT NULL
@@ -102,11 +111,17 @@ CREATE TRIGGER base_linked AFTER INSERT ON replicas WHEN NEW.base_id IS NOT NULL
        SET links = fileserver_bases.links + 1, bytes = excluded.bytes;
 END;
 CREATE TRIGGER base_unlinked AFTER DELETE ON replicas WHEN OLD.base_id IS NOT NULL BEGIN
+    UPDATE repositories
+       SET shared_bytes = (SELECT COALESCE(max(shared_bytes), 0) FROM replicas WHERE repository_id = OLD.repository_id)
+     WHERE id = OLD.repository_id;
     UPDATE fileserver_bases SET links = links - 1 WHERE base_id = OLD.base_id AND fileserver_id = OLD.fileserver_id;
     DELETE FROM fileserver_bases WHERE base_id = OLD.base_id AND fileserver_id = OLD.fileserver_id AND links = 0;
 END;
 CREATE TRIGGER base_changed AFTER UPDATE OF base_id, shared_bytes ON replicas
     WHEN OLD.base_id IS NOT NEW.base_id OR OLD.shared_bytes <> NEW.shared_bytes BEGIN
+    UPDATE repositories
+       SET shared_bytes = (SELECT COALESCE(max(shared_bytes), 0) FROM replicas WHERE repository_id = NEW.repository_id)
+     WHERE id = NEW.repository_id;
     UPDATE fileserver_bases SET links = links - 1 WHERE base_id = OLD.base_id AND fileserver_id = OLD.fileserver_id;
     DELETE FROM fileserver_bases WHERE base_id = OLD.base_id AND fileserver_id = OLD.fileserver_id AND links = 0;
     INSERT INTO fileserver_bases (base_id, fileserver_id, bytes, links)
@@ -114,4 +129,101 @@ CREATE TRIGGER base_changed AFTER UPDATE OF base_id, shared_bytes ON replicas
      WHERE NEW.base_id IS NOT NULL
         ON CONFLICT (base_id, fileserver_id) DO UPDATE
        SET links = fileserver_bases.links + 1, bytes = excluded.bytes;
+END;
+
+-- == Goal events ==
+
+-- These record the time of an event. Pushes and heartbeats change none of the watched columns.
+CREATE TRIGGER repository_added AFTER INSERT ON repositories BEGIN
+    UPDATE counters SET value = (SELECT now FROM clock) WHERE name = 'event@repository-changed';
+END;
+CREATE TRIGGER repository_changed AFTER UPDATE OF name, removed_at, replication_factor ON repositories
+    WHEN ((OLD.name, OLD.removed_at, OLD.replication_factor)
+          IS NOT (NEW.name, NEW.removed_at, NEW.replication_factor)) BEGIN
+    UPDATE counters SET value = (SELECT now FROM clock) WHERE name = 'event@repository-changed';
+END;
+CREATE TRIGGER replication_changed AFTER UPDATE OF removed_at, replication_factor ON repositories
+    WHEN (OLD.replication_factor <> NEW.replication_factor
+          OR (OLD.removed_at IS NOT NULL AND NEW.removed_at IS NULL)) BEGIN
+    UPDATE counters SET value = (SELECT now FROM clock) WHERE name = 'event@replication-changed';
+END;
+CREATE TRIGGER repository_label_added AFTER INSERT ON repository_labels BEGIN
+    UPDATE counters SET value = (SELECT now FROM clock) WHERE name = 'event@repository-changed';
+END;
+CREATE TRIGGER repository_label_changed AFTER UPDATE ON repository_labels BEGIN
+    UPDATE counters SET value = (SELECT now FROM clock) WHERE name = 'event@repository-changed';
+END;
+CREATE TRIGGER repository_label_removed AFTER DELETE ON repository_labels BEGIN
+    UPDATE counters SET value = (SELECT now FROM clock) WHERE name = 'event@repository-changed';
+END;
+CREATE TRIGGER fileserver_added AFTER INSERT ON fileservers BEGIN
+    UPDATE counters SET value = (SELECT now FROM clock) WHERE name = 'event@fileserver-changed';
+END;
+CREATE TRIGGER fileserver_changed AFTER UPDATE OF intent, weight, rack_id, url, lost_at, root_id ON fileservers
+    WHEN ((OLD.intent, OLD.weight, OLD.rack_id, OLD.url, OLD.lost_at, OLD.root_id)
+          IS NOT (NEW.intent, NEW.weight, NEW.rack_id, NEW.url, NEW.lost_at, NEW.root_id)) BEGIN
+    UPDATE counters SET value = (SELECT now FROM clock) WHERE name = 'event@fileserver-changed';
+END;
+CREATE TRIGGER fileserver_label_added AFTER INSERT ON fileserver_labels BEGIN
+    UPDATE counters SET value = (SELECT now FROM clock) WHERE name = 'event@fileserver-changed';
+END;
+CREATE TRIGGER fileserver_label_changed AFTER UPDATE ON fileserver_labels BEGIN
+    UPDATE counters SET value = (SELECT now FROM clock) WHERE name = 'event@fileserver-changed';
+END;
+CREATE TRIGGER fileserver_label_removed AFTER DELETE ON fileserver_labels BEGIN
+    UPDATE counters SET value = (SELECT now FROM clock) WHERE name = 'event@fileserver-changed';
+END;
+CREATE TRIGGER zone_changed AFTER UPDATE OF zone ON racks
+    WHEN (OLD.zone IS NOT NEW.zone) BEGIN
+    UPDATE counters SET value = (SELECT now FROM clock) WHERE name = 'event@fileserver-changed';
+END;
+
+-- == Usage of owners ==
+
+CREATE TRIGGER owners_inserted AFTER INSERT ON owners BEGIN
+    UPDATE counters SET value = value + 1 WHERE name = 'owners';
+END;
+CREATE TRIGGER owners_deleted AFTER DELETE ON owners BEGIN
+    UPDATE counters SET value = value - 1 WHERE name = 'owners';
+END;
+
+CREATE TRIGGER usage_added AFTER INSERT ON repositories BEGIN
+    INSERT INTO usage_changes (owner, repositories, git_bytes, lfs_bytes, shared_bytes)
+    SELECT NEW.owner, 1, NEW.bytes - NEW.shared_bytes, NEW.lfs_bytes, NEW.shared_bytes
+     WHERE NEW.removed_at IS NULL;
+END;
+CREATE TRIGGER usage_deleted AFTER DELETE ON repositories BEGIN
+    INSERT INTO usage_changes (owner, repositories, git_bytes, lfs_bytes, shared_bytes)
+    SELECT OLD.owner, -1, OLD.shared_bytes - OLD.bytes, -OLD.lfs_bytes, -OLD.shared_bytes
+     WHERE OLD.removed_at IS NULL;
+END;
+CREATE TRIGGER usage_moved AFTER UPDATE OF name, removed_name, removed_at ON repositories
+    WHEN OLD.owner <> NEW.owner OR (OLD.removed_at IS NULL) <> (NEW.removed_at IS NULL) BEGIN
+    INSERT INTO usage_changes (owner, repositories, git_bytes, lfs_bytes, shared_bytes)
+    SELECT OLD.owner, -1, OLD.shared_bytes - OLD.bytes, -OLD.lfs_bytes, -OLD.shared_bytes
+     WHERE OLD.removed_at IS NULL;
+    INSERT INTO usage_changes (owner, repositories, git_bytes, lfs_bytes, shared_bytes)
+    SELECT NEW.owner, 1, NEW.bytes - NEW.shared_bytes, NEW.lfs_bytes, NEW.shared_bytes
+     WHERE NEW.removed_at IS NULL;
+END;
+CREATE TRIGGER usage_resized AFTER UPDATE OF bytes, lfs_bytes, shared_bytes ON repositories
+    WHEN (OLD.owner = NEW.owner AND OLD.removed_at IS NULL AND NEW.removed_at IS NULL
+          AND (OLD.bytes <> NEW.bytes OR OLD.lfs_bytes <> NEW.lfs_bytes OR OLD.shared_bytes <> NEW.shared_bytes)) BEGIN
+    INSERT INTO usage_changes (owner, repositories, git_bytes, lfs_bytes, shared_bytes)
+    VALUES (NEW.owner, 0, (NEW.bytes - NEW.shared_bytes) - (OLD.bytes - OLD.shared_bytes),
+            NEW.lfs_bytes - OLD.lfs_bytes, NEW.shared_bytes - OLD.shared_bytes);
+END;
+
+CREATE TRIGGER lfs_inserted AFTER INSERT ON lfs_objects WHEN NEW.state NOT IN ('purging', 'purged') BEGIN
+    UPDATE repositories SET lfs_bytes = lfs_bytes + NEW.bytes WHERE id = NEW.repository_id;
+END;
+CREATE TRIGGER lfs_deleted AFTER DELETE ON lfs_objects WHEN OLD.state NOT IN ('purging', 'purged') BEGIN
+    UPDATE repositories SET lfs_bytes = lfs_bytes - OLD.bytes WHERE id = OLD.repository_id;
+END;
+CREATE TRIGGER lfs_resized AFTER UPDATE OF bytes, state ON lfs_objects
+    WHEN OLD.bytes <> NEW.bytes OR OLD.state <> NEW.state BEGIN
+    UPDATE repositories
+       SET lfs_bytes = lfs_bytes + CASE WHEN NEW.state IN ('purging', 'purged') THEN 0 ELSE NEW.bytes END
+                                 - CASE WHEN OLD.state IN ('purging', 'purged') THEN 0 ELSE OLD.bytes END
+     WHERE id = NEW.repository_id;
 END;

@@ -1,9 +1,7 @@
 -- The views of the baseline schema, for both engines. See ../README.md for the dialect.
 
--- == Views for goals ==
-
--- docs/reference/goal-views.md documents these views. They also contain the query planner tuning,
--- so that goals need none:
+-- Goals, dashboards and `trued sql` share these views. Those in docs/reference/views.md are a
+-- stable interface. They also contain the query planner tuning, so that goals need none:
 --   * Derived columns are correlated subqueries, which run only if a goal uses the column.
 --   * NOT IN (SELECT id FROM fileservers ...) is computed once per query, unlike a join.
 --   * CROSS JOIN fixes the join order on SQLite.
@@ -30,14 +28,13 @@ CREATE VIEW forbidden_placements AS
     JOIN restriction_verdicts v ON v.restriction_id = p.restriction_id
    WHERE NOT v.allowed;
 
--- The optional features that are in use. A goal whose population has no row here is off.
+-- The optional features that are in use. A goal that requires another one is off.
 CREATE VIEW features AS
-  SELECT f.name, (SELECT c.value FROM counters c WHERE c.name = 'repositories') AS repository_count
-    FROM (SELECT 'backups' AS name FROM fleet_settings WHERE backup_store IS NOT NULL
-          UNION ALL SELECT 'lfs' FROM fleet_settings WHERE lfs_store IS NOT NULL
-          UNION ALL SELECT 'mirrors' WHERE EXISTS (SELECT 1 FROM mirrors)
-          UNION ALL SELECT 'webhooks' WHERE EXISTS (SELECT 1 FROM webhook_subscriptions)
-          UNION ALL SELECT 'zones' WHERE EXISTS (SELECT 1 FROM racks WHERE zone IS NOT NULL)) AS f;
+  SELECT 'backups' AS name FROM fleet_settings WHERE backup_store IS NOT NULL
+  UNION ALL SELECT 'lfs' FROM fleet_settings WHERE lfs_store IS NOT NULL
+  UNION ALL SELECT 'mirrors' WHERE EXISTS (SELECT 1 FROM mirrors)
+  UNION ALL SELECT 'webhooks' WHERE EXISTS (SELECT 1 FROM webhook_subscriptions)
+  UNION ALL SELECT 'zones' WHERE EXISTS (SELECT 1 FROM racks WHERE zone IS NOT NULL);
 
 -- The largest unit that can fail with each fileserver: its zone, or its rack if there is only one zone.
 CREATE VIEW failure_domains AS
@@ -154,17 +151,20 @@ CREATE VIEW fileserver_flows AS
               ) m ON m.fileserver_id = f.id
    GROUP BY f.id;
 
--- Disk usage once the transfers and removals in progress have finished. Without that correction,
--- every evaluation would move the same bytes again.
-CREATE VIEW fileserver_usage AS
-  SELECT f.id AS fileserver_id, f.name AS fileserver, f.rack_id, k.name AS rack,
-         f.accepts_replicas, f.capacity,
+-- utilization is that after the transfers and removals in progress. Without that correction, every
+-- evaluation would move the same bytes again. The outer join lets a query without it skip the
+-- flows.
+CREATE VIEW fileserver_status AS
+  SELECT f.id AS fileserver_id, f.name AS fileserver, f.rack_id, k.name AS rack, k.zone,
+         f.intent, f.health, f.health_since, f.counts_for_replication, f.accepts_replicas,
+         f.capacity, f.disk_used, f.disk_free, f.disk_state,
          CAST(f.disk_used + w.arriving + w.landed - w.leaving AS DOUBLE PRECISION)
            / NULLIF(f.capacity, 0) AS utilization,
-         k.zone
+         f.load, f.processes, f.long_reads, f.seen_at, f.self_test_error,
+         f.drain_since, f.drain_replicas, f.drain_left, f.lost_at, f.agent_version, f.git_version
     FROM fileservers f
     JOIN racks k ON k.id = f.rack_id
-    JOIN fileserver_flows w ON w.fileserver_id = f.id;
+    LEFT JOIN fileserver_flows w ON w.fileserver_id = f.id;
 
 -- Repositories whose backup is out of date, including removed and purged ones.
 CREATE VIEW due_backups AS
@@ -209,7 +209,7 @@ CREATE VIEW healthy_replicas AS
 -- Replicas with derived columns. last_verified and last_scrubbed match the indexes
 -- replicas_verify_order and replicas_scrub_order.
 CREATE VIEW replica_details AS
-  SELECT r.repository_id, r.fileserver_id, p.name AS repository, r.state, r.in_sync,
+  SELECT r.repository_id, r.fileserver_id, p.name AS repository, p.owner, r.state, r.in_sync,
          r.bytes, r.packs, r.loose, r.unpacked_bytes, r.indexed, r.verified_at, r.scrubbed_at,
          r.fileserver_id NOT IN (SELECT id FROM fileservers WHERE health <> 'online') AS online,
          COALESCE(r.verified_at, r.repository_id) AS last_verified,
@@ -230,8 +230,11 @@ CREATE VIEW replica_details AS
 --
 -- may_be_uneven spares most repositories a look at their zones. uneven_from also counts replicas that
 -- are not countable, so it is conclusive only if there are none to spare.
+--
+-- availability is what the CLI, the web UI and the metrics show. A replica that is ahead of the
+-- database blocks pushes, and so does a push that recovery cannot decide.
 CREATE VIEW repository_redundancy AS
-  SELECT p.id AS repository_id, p.name AS repository, p.bytes, p.created_at,
+  SELECT p.id AS repository_id, p.name AS repository, p.owner, p.bytes, p.created_at,
          p.checksum IS NOT NULL AS initialized, p.replication_factor,
          (SELECT count(*) FROM replicas r
            WHERE r.repository_id = p.id AND r.state IN ('live', 'leaving')) AS complete_count,
@@ -255,12 +258,30 @@ CREATE VIEW repository_redundancy AS
                  < p.replication_factor) AS stale_since,
          p.uneven_from IS NOT NULL
            AND (p.miscounted
-                OR p.uneven_from <= (SELECT count(DISTINCT COALESCE(zone, '')) FROM racks)) AS may_be_uneven
+                OR p.uneven_from <= (SELECT count(DISTINCT COALESCE(zone, '')) FROM racks)) AS may_be_uneven,
+         (SELECT CASE WHEN count(*) = 0 THEN 'unavailable'
+                      WHEN count(*) <= p.voter_count / 2 THEN 'read-only'
+                      WHEN EXISTS (SELECT 1
+                                     FROM replicas_ahead l
+                                     JOIN replicas a
+                                       ON a.repository_id = p.id AND a.fileserver_id = l.fileserver_id
+                                    WHERE l.repository_id = p.id AND l.version > p.version)
+                      THEN 'read-only'
+                      WHEN (SELECT u.undecided
+                              FROM pushes u
+                             WHERE u.repository_id = p.id AND u.state = 'open') IS NOT NULL
+                      THEN 'read-only'
+                      WHEN count(*) < p.replication_factor THEN 'degraded'
+                      WHEN p.replication_factor < (SELECT min_replication_factor FROM fleet_settings)
+                      THEN 'degraded'
+                      ELSE 'healthy' END
+            FROM healthy_replicas r
+           WHERE r.repository_id = p.id) AS availability
     FROM repositories p
    WHERE p.removed_at IS NULL;
 
--- repository_redundancy restricted to candidates. Goals with `scope: candidates` are evaluated
--- against this view, so both must return the same values.
+-- repository_redundancy restricted to candidates. A recheck reads that view in place of this one,
+-- so both must return the same values.
 --
 -- The second branch covers single-fault candidates, of which a failed fileserver produces hundreds
 -- of thousands. It derives their counts from the candidate row, without reading their replicas.
@@ -272,6 +293,7 @@ CREATE VIEW candidate_redundancy AS
   UNION ALL
   SELECT s.repository_id,
          (SELECT p.name FROM repositories p WHERE p.id = s.repository_id),
+         (SELECT p.owner FROM repositories p WHERE p.id = s.repository_id),
          (SELECT p.bytes FROM repositories p WHERE p.id = s.repository_id),
          (SELECT p.created_at FROM repositories p WHERE p.id = s.repository_id),
          TRUE, s.replication_factor::BIGINT, s.replica_count::BIGINT,
@@ -292,7 +314,8 @@ CREATE VIEW candidate_redundancy AS
          CASE WHEN EXISTS (SELECT 1 FROM racks WHERE zone IS NOT NULL)
               THEN (SELECT p.may_be_uneven FROM repository_redundancy p
                      WHERE p.repository_id = s.repository_id) IS TRUE
-              ELSE FALSE END
+              ELSE FALSE END,
+         (SELECT p.availability FROM repository_redundancy p WHERE p.repository_id = s.repository_id)
     FROM candidates s
     JOIN fileservers f ON f.id = s.faulty_fileserver_id;
 
@@ -434,7 +457,7 @@ CREATE VIEW forbidden_copies AS
 -- The location of each countable replica, for placement rules. Other replicas are being replaced
 -- anyway, and moving them as well would create a surplus.
 CREATE VIEW placements AS
-  SELECT p.id AS repository_id, p.name AS repository, p.bytes, p.replication_factor,
+  SELECT p.id AS repository_id, p.name AS repository, p.owner, p.parent_id, p.bytes, p.replication_factor,
          f.id AS fileserver_id, f.name AS fileserver, k.name AS rack, k.zone,
          p.created_at, p.last_pushed_at, p.last_read_at, p.last_used_at
     FROM repositories p
@@ -447,59 +470,39 @@ CREATE VIEW placements AS
 -- this view, for a few repositories at a time, to find the destinations that they forbid. Removed
 -- repositories are included, because evacuations move their replicas.
 CREATE VIEW possible_placements AS
-  SELECT p.id AS repository_id, COALESCE(p.removed_name, p.name) AS repository, p.bytes,
-         p.replication_factor, f.id AS fileserver_id, f.name AS fileserver, k.name AS rack, k.zone,
+  SELECT p.id AS repository_id, COALESCE(p.removed_name, p.name) AS repository, p.owner, p.parent_id,
+         p.bytes, p.replication_factor, f.id AS fileserver_id, f.name AS fileserver, k.name AS rack, k.zone,
          p.created_at, p.last_pushed_at, p.last_read_at, p.last_used_at
     FROM repositories p
    CROSS JOIN fileservers f
     JOIN racks k ON k.id = f.rack_id;
 
--- Goals that have findings, with their repair. ready_since reads all of a goal's findings.
-CREATE VIEW goal_backlogs AS
-  SELECT s.goal, s.findings,
-         (SELECT n.repair FROM findings n
-           WHERE n.goal = s.goal
-           ORDER BY n.goal, n.subject
-           LIMIT 1) AS repair,
-         (SELECT min(n.next_at + 0) FROM findings n
-           WHERE n.goal = s.goal AND n.state || '' = 'ready') AS ready_since
-    FROM goal_states s
-   WHERE s.findings > 0;
-
--- == Views for dashboards ==
-
--- These views are a stable interface (docs/reference/views.md). Append new columns, and increment
--- the version in dashboard_views for any other change.
-
-CREATE VIEW repair_backlog AS
-  SELECT n.id AS finding_id, n.goal, n.repair, n.state, n.priority, n.subject, n.repository_id,
-         COALESCE(p.removed_name, p.name) AS repository,
-         n.fileserver_id, f.name AS fileserver, k.name AS rack, n.reason, n.deferral ->> 'why' AS wait_reason,
-         COALESCE(n.deferral ->> 'fileserver', n.deferral ->> 'rack', n.deferral ->> 'name') AS waiting_on,
-         n.opened_at, n.next_at, n.tries, n.ineffective, k.zone
-    FROM findings n
-    LEFT JOIN repositories p ON p.id = n.repository_id
-    LEFT JOIN fileservers f ON f.id = n.fileserver_id
-    LEFT JOIN racks k ON k.id = f.rack_id
-   WHERE n.repair IS NOT NULL;
-
--- Unlike repair_backlog, includes the findings of goals that have no repair.
 CREATE VIEW open_findings AS
   SELECT n.id AS finding_id, n.goal, g.severity, n.repair,
          CASE WHEN n.repair IS NULL AND n.notified_by IS NOT NULL THEN 'notified' ELSE n.state END AS state,
          n.priority, n.subject,
          n.repository_id, COALESCE(p.removed_name, p.name) AS repository,
+         CASE WHEN n.subject LIKE 'owner:%' THEN substr(n.subject, 7) ELSE p.owner END AS owner,
          n.fileserver_id, f.name AS fileserver, k.name AS rack, k.zone, n.reason, n.evidence,
-         COALESCE(CAST(n.hints ->> 'bytes' AS BIGINT), p.bytes) AS bytes, n.opened_at
+         COALESCE(CAST(n.hints ->> 'bytes' AS BIGINT), p.bytes) AS bytes, n.opened_at,
+         n.deferral ->> 'why' AS wait_reason,
+         COALESCE(n.deferral ->> 'fileserver', n.deferral ->> 'rack', n.deferral ->> 'name') AS waiting_on,
+         n.next_at, n.tries, n.ineffective
     FROM findings n
     LEFT JOIN goal_states g ON g.goal = n.goal
     LEFT JOIN repositories p ON p.id = n.repository_id
     LEFT JOIN fileservers f ON f.id = n.fileserver_id
     LEFT JOIN racks k ON k.id = f.rack_id;
 
+CREATE VIEW repair_backlog AS
+  SELECT *
+    FROM open_findings
+   WHERE repair IS NOT NULL;
+
 CREATE VIEW closed_findings AS
   SELECT h.id AS finding_id, h.goal, g.severity, h.repair, h.priority, h.subject,
          h.repository_id, COALESCE(p.removed_name, p.name) AS repository,
+         CASE WHEN h.subject LIKE 'owner:%' THEN substr(h.subject, 7) ELSE p.owner END AS owner,
          h.fileserver_id, f.name AS fileserver, h.reason, h.evidence, h.opened_at, h.closed_at,
          h.tries, h.ineffective
     FROM finding_history h
@@ -507,78 +510,37 @@ CREATE VIEW closed_findings AS
     LEFT JOIN repositories p ON p.id = h.repository_id
     LEFT JOIN fileservers f ON f.id = h.fileserver_id;
 
-CREATE VIEW goal_evaluations AS
-  SELECT id AS evaluation_id, goal, started_at, duration_ms, findings, is_lower_bound, opened,
-         closed, error
-    FROM evaluations;
-
-CREATE VIEW labelled_repositories AS
-  SELECT l.repository_id, COALESCE(p.removed_name, p.name) AS repository, l.key, l.value
-    FROM repository_labels l
-    JOIN repositories p ON p.id = l.repository_id;
-
-CREATE VIEW labelled_fileservers AS
-  SELECT l.fileserver_id, f.name AS fileserver, l.key, l.value
-    FROM fileserver_labels l
-    JOIN fileservers f ON f.id = l.fileserver_id;
-
 -- The result of an earlier version of a goal says nothing about the version in force.
+-- ready_since reads all of a goal's findings.
 CREATE VIEW goal_status AS
   SELECT g.goal, CASE WHEN g.completed_digest <> g.digest THEN 'unknown' ELSE g.state END AS state,
          g.findings, g.is_lower_bound, g.evaluated_at, g.finished_at, g.duration_ms,
          g.failures, g.error,
          EXISTS (SELECT 1 FROM exceptions p WHERE p.kind = 'pause' AND p.target = g.goal
                     AND (p.until IS NULL OR p.until > (SELECT now FROM clock))) AS paused,
-         EXISTS (SELECT 1 FROM circuit_breakers b WHERE b.name = 'goal:' || g.goal AND b.tripped) AS breaker_tripped
+         EXISTS (SELECT 1 FROM circuit_breakers b WHERE b.name = 'goal:' || g.goal AND b.tripped) AS breaker_tripped,
+         (SELECT n.repair
+            FROM findings n
+           WHERE n.goal = g.goal
+           ORDER BY n.goal, n.subject
+           LIMIT 1) AS repair,
+         (SELECT min(n.next_at + 0)
+            FROM findings n
+           WHERE n.goal = g.goal AND n.state || '' = 'ready') AS ready_since
     FROM goal_states g;
-
-CREATE VIEW fileserver_status AS
-  SELECT f.id AS fileserver_id, f.name AS fileserver, k.name AS rack, f.intent, f.health, f.health_since,
-         f.counts_for_replication, f.capacity, f.disk_used, f.disk_free, f.load, f.processes, f.long_reads,
-         f.seen_at, f.self_test_error,
-         f.drain_since, f.drain_replicas, f.drain_left, f.lost_at, f.agent_version, f.git_version,
-         f.disk_state, k.zone
-    FROM fileservers f
-    JOIN racks k ON k.id = f.rack_id;
 
 CREATE VIEW repair_history AS
   SELECT h.id AS attempt_id, h.finding_id, h.goal, h.repair, h.step, h.number, h.outcome, h.subject, h.repository_id,
-         p.name AS repository, s.name AS source, d.name AS destination, h.worker, h.bytes, h.queued_at, h.started_at,
+         COALESCE(p.removed_name, p.name) AS repository,
+         CASE WHEN h.subject LIKE 'owner:%' THEN substr(h.subject, 7) ELSE p.owner END AS owner,
+         s.name AS source, d.name AS destination, h.worker, h.bytes, h.queued_at, h.started_at,
          h.finished_at, h.finished_at - h.started_at AS duration_ms, h.message
     FROM attempt_history h
     LEFT JOIN repositories p ON p.id = h.repository_id
     LEFT JOIN fileservers s ON s.id = h.source_id
     LEFT JOIN fileservers d ON d.id = h.destination_id;
 
--- Defines a repository's availability for the CLI, the web UI and the metrics. A replica that is
--- ahead of the database blocks pushes, and so does a push that recovery cannot decide.
-CREATE VIEW repository_health AS
-  SELECT p.id AS repository_id, p.name AS repository, p.replication_factor, p.voter_count, p.version, p.bytes,
-         p.replica_count AS replicas, p.rack_count AS racks,
-         (SELECT count(*) FROM healthy_replicas r WHERE r.repository_id = p.id) AS healthy,
-         (SELECT count(*) FROM findings n WHERE n.repository_id = p.id) AS findings,
-         p.miscounted, p.shares_rack,
-         (SELECT CASE WHEN count(*) = 0 THEN 'unavailable'
-                      WHEN count(*) <= p.voter_count / 2 THEN 'read-only'
-                      WHEN EXISTS (SELECT 1 FROM replicas_ahead l
-                                     JOIN replicas a
-                                       ON a.repository_id = p.id AND a.fileserver_id = l.fileserver_id
-                                    WHERE l.repository_id = p.id AND l.version > p.version)
-                      THEN 'read-only'
-                      WHEN (SELECT u.undecided FROM pushes u
-                             WHERE u.repository_id = p.id AND u.state = 'open') IS NOT NULL
-                      THEN 'read-only'
-                      WHEN count(*) < p.replication_factor THEN 'degraded'
-                      WHEN p.replication_factor < (SELECT min_replication_factor FROM fleet_settings)
-                      THEN 'degraded'
-                      ELSE 'healthy' END
-            FROM healthy_replicas r
-           WHERE r.repository_id = p.id) AS availability,
-         p.created_at, p.last_pushed_at, p.last_read_at, p.last_used_at
-    FROM repositories p
-   WHERE p.removed_at IS NULL;
-
--- The rows of repository_health that are not healthy, found through indexes. A single-fault
+-- The rows of repository_redundancy that are not healthy, found through indexes. A single-fault
 -- candidate keeps its write quorum, so its rows are not read: it is degraded if it has no spare
 -- replica and the fault is an offline or empty fileserver or an out-of-sync replica.
 -- Repositories with a replica ahead of the database, an undecided push or a factor below the
@@ -590,6 +552,7 @@ CREATE VIEW repository_health AS
 CREATE VIEW impaired_repositories AS
   SELECT a.repository_id,
          (SELECT p.name FROM repositories p WHERE p.id = a.repository_id) AS repository,
+         (SELECT p.owner FROM repositories p WHERE p.id = a.repository_id) AS owner,
          a.availability,
          CASE WHEN a.faulty_fileserver_id IN (SELECT id FROM fileservers WHERE NOT counts_for_replication)
               THEN 'under-replicated'
@@ -611,7 +574,8 @@ CREATE VIEW impaired_repositories AS
                      WHERE p.repository_id = a.repository_id) END AS risk
     FROM (SELECT c.repository_id, c.faulty_fileserver_id,
                  CASE WHEN NOT c.single_fault
-                      THEN (SELECT h.availability FROM repository_health h
+                      THEN (SELECT h.availability
+                              FROM repository_redundancy h
                              WHERE h.repository_id = c.repository_id)
                       WHEN c.replica_count = c.replication_factor
                        AND c.faulty_fileserver_id IN (
@@ -628,7 +592,8 @@ CREATE VIEW impaired_repositories AS
                      >= (SELECT min_replication_factor FROM fleet_settings))
           UNION ALL
           SELECT d.repository_id, CAST(NULL AS BIGINT),
-                 (SELECT h.availability FROM repository_health h
+                 (SELECT h.availability
+                    FROM repository_redundancy h
                    WHERE h.repository_id = d.repository_id)
             FROM (SELECT repository_id FROM replicas_ahead
                   UNION
@@ -639,22 +604,54 @@ CREATE VIEW impaired_repositories AS
                      AND replication_factor < (SELECT min_replication_factor FROM fleet_settings)) AS d) AS a
    WHERE a.availability <> 'healthy';
 
--- Goals can read this view too.
-CREATE VIEW traffic AS
-  SELECT minute, fileserver_id, dimension, name, repository_id, requests, cpu_ms, bytes, wait_ms,
-         cache_hits, queued, shed, failed, duration_ms
-    FROM traffic_minutes;
+-- == Storage limits ==
 
-CREATE VIEW dashboard_views AS
-  SELECT 'fileserver_status' AS name, 1 AS version
-  UNION ALL SELECT 'closed_findings', 1
-  UNION ALL SELECT 'goal_evaluations', 1
-  UNION ALL SELECT 'goal_status', 1
-  UNION ALL SELECT 'impaired_repositories', 1
-  UNION ALL SELECT 'labelled_fileservers', 1
-  UNION ALL SELECT 'labelled_repositories', 1
-  UNION ALL SELECT 'open_findings', 1
-  UNION ALL SELECT 'repair_backlog', 1
-  UNION ALL SELECT 'repair_history', 1
-  UNION ALL SELECT 'repository_health', 1
-  UNION ALL SELECT 'traffic', 1;
+-- What each owner stores. It is exact even while no controller runs, because it includes the
+-- pending changes. Only the few owners that have such changes are aggregated.
+CREATE VIEW owner_usage AS
+  SELECT o.owner, o.repositories, o.git_bytes, o.lfs_bytes, o.git_bytes + o.lfs_bytes AS bytes,
+         o.shared_bytes, o.grown_bytes, o.grown_since
+    FROM owners o
+    LEFT JOIN (SELECT DISTINCT owner FROM usage_changes) c ON c.owner = o.owner
+   WHERE c.owner IS NULL
+   UNION ALL
+  SELECT c.owner,
+         c.repositories + COALESCE(o.repositories, 0),
+         c.git_bytes + COALESCE(o.git_bytes, 0),
+         c.lfs_bytes + COALESCE(o.lfs_bytes, 0),
+         c.git_bytes + c.lfs_bytes + COALESCE(o.git_bytes + o.lfs_bytes, 0),
+         c.shared_bytes + COALESCE(o.shared_bytes, 0),
+         c.git_bytes + c.lfs_bytes + COALESCE(o.grown_bytes, 0),
+         COALESCE(o.grown_since, 0)
+    FROM (SELECT owner, sum(repositories)::BIGINT AS repositories, sum(git_bytes)::BIGINT AS git_bytes,
+                 sum(lfs_bytes)::BIGINT AS lfs_bytes, sum(shared_bytes)::BIGINT AS shared_bytes
+            FROM usage_changes
+           GROUP BY owner) c
+    LEFT JOIN owners o ON o.owner = c.owner
+   WHERE c.repositories + COALESCE(o.repositories, 0) > 0;
+
+-- The goals whose findings refuse growth now. The findings of an earlier version do not, because
+-- nobody has confirmed them as refusals of this one.
+CREATE VIEW storage_limits AS
+  SELECT g.goal
+    FROM goal_states g
+   WHERE g.limits_storage
+     AND g.completed_digest = g.digest
+     AND NOT EXISTS (SELECT 1
+                       FROM circuit_breakers b
+                      WHERE b.name = 'goal:' || g.goal AND b.tripped)
+     AND NOT EXISTS (SELECT 1
+                       FROM exceptions e
+                      WHERE e.kind = 'pause' AND e.target = g.goal
+                        AND (e.until IS NULL OR e.until > (SELECT now FROM clock)));
+
+-- Why each repository may not grow, or NULL if it may. Every push reads this, so the subqueries fix
+-- the order: a fleet without storage limits never looks at findings.
+CREATE VIEW repository_refusals AS
+  SELECT p.id AS repository_id,
+         (SELECT min((SELECT min(COALESCE(n.reason, n.goal))
+                        FROM findings n
+                       WHERE n.goal = l.goal
+                         AND n.subject IN ('owner:' || p.owner, 'repository:' || CAST(p.id AS TEXT))))
+            FROM storage_limits l) AS reason
+    FROM repositories p;

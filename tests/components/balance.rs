@@ -266,7 +266,6 @@ impl Simulation {
             backoff: vec![Duration::ZERO],
             stuck_after: 12,
             max_findings: 500_000,
-            required_evaluations: 1,
             breaker: None,
             step: None,
         };

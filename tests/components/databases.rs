@@ -12,7 +12,7 @@ use trued_goals::session::GoalEvaluator;
 
 #[tokio::test]
 async fn unreachable_database_is_not_a_goal_file_error() {
-    let text = "-- goal: x\n-- summary: X.\n-- subject: key\n--\n\
+    let text = "-- summary: X.\n--\n\
                 SELECT name AS key FROM repositories WHERE bytes > 0\n";
     for url in ["sqlite:/nowhere/fleet.db", "postgres://nobody@127.0.0.1:1/none"] {
         let source = GoalEvaluator::new(url).unwrap();

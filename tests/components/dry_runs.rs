@@ -11,9 +11,7 @@ async fn plan_reports_full_scans_of_large_tables() {
     for tables in scratch_databases().await {
         let source = GoalEvaluator::new(tables.url()).unwrap();
         let goal = |sql: &str| {
-            let text = format!(
-                "-- goal: x\n-- summary: X.\n-- subject: repository\n-- param: n = 4\n--\n{sql}\n"
-            );
+            let text = format!("-- summary: X.\n-- param: n = 4\n--\n{sql}\n");
             Goal::parse(Path::new("x.sql"), &text, source.engine()).unwrap()
         };
         let scans = async |sql: &str| {
@@ -38,15 +36,6 @@ async fn plan_reports_full_scans_of_large_tables() {
         assert!(scans(marked).await.is_empty());
         let by_id = "SELECT id AS repository_id FROM repositories WHERE id = :n";
         assert!(scans(by_id).await.is_empty());
-        let counting = "-- goal: x\n-- summary: X.\n-- subject: key\n\
-             -- population: SELECT count(*) AS n \
-             FROM replicas\n--\nSELECT 'a' AS key\n";
-        let counting = Goal::parse(Path::new("x.sql"), counting, source.engine()).unwrap();
-        let plan = source.plan(&counting).await.unwrap();
-        let full_scan: Vec<_> =
-            plan.population_scans.iter().map(|scan| scan.table.as_str()).collect();
-        assert_eq!(plan.scans.len(), 0, "scans in the population query must be reported");
-        assert_eq!(full_scan, vec!["replicas"], "scans in the population query must be reported");
         tables.close().await;
     }
 }
@@ -56,8 +45,7 @@ async fn plan_reports_full_scans_in_recheck() {
     for tables in scratch_databases().await {
         let source = GoalEvaluator::new(tables.url()).unwrap();
         let scans = async |more: &str, sql: &str| {
-            let text =
-                format!("-- goal: x\n-- summary: X.\n-- subject: repository\n{more}--\n{sql}\n");
+            let text = format!("-- summary: X.\n{more}--\n{sql}\n");
             let goal = Goal::parse(Path::new("x.sql"), &text, source.engine()).unwrap();
             let plan = source.plan(&goal).await.unwrap();
             plan.recheck_scans.into_iter().map(|scan| scan.table).collect::<Vec<_>>()
@@ -69,13 +57,6 @@ async fn plan_reports_full_scans_in_recheck() {
             "SELECT id + 0 AS repository_id FROM repositories WHERE replication_factor < 4";
         assert_eq!(scans(repair, counted).await, ["repositories"]);
         assert!(scans("", counted).await.is_empty(), "a goal without a repair is never rechecked");
-        let custom_recheck = format!(
-            "{repair}-- recheck: SELECT 1 FROM repositories WHERE id = :subject \
-             AND replication_factor < 4\n"
-        );
-        assert!(scans(&custom_recheck, counted).await.is_empty());
-        let custom_recheck = custom_recheck.replace("id = :subject", "id + 0 = :subject");
-        assert_eq!(scans(&custom_recheck, plain).await, ["repositories"]);
         tables.close().await;
     }
 }

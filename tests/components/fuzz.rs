@@ -150,11 +150,8 @@ fn fuzz(parser: &str, seed_dirs: &[&str], read: fn(&[u8]) -> bool) {
 fn goal_files() {
     fuzz("goals", &["goals"], |input| {
         let text = String::from_utf8_lossy(input);
-        // A goal whose name differs from its file name is rejected before its query is parsed.
-        let name = text.lines().find_map(|line| line.strip_prefix("-- goal:")).unwrap_or("probe");
-        let file = format!("{}.sql", name.trim());
         [trued_goals::SqlEngine::Sqlite, trued_goals::SqlEngine::Postgres]
-            .map(|engine| trued_goals::Goal::parse(Path::new(&file), &text, engine).is_ok())
+            .map(|engine| trued_goals::Goal::parse(Path::new("probe.sql"), &text, engine).is_ok())
             .contains(&true)
     });
 }

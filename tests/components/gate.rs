@@ -5,6 +5,7 @@
 mod doubles;
 mod harmless;
 mod mutations;
+mod recipes;
 
 use ed25519_dalek::SigningKey;
 use futures::future::BoxFuture;
@@ -30,8 +31,7 @@ use trued_rpc::AgentClient;
 use trued_testkit::agent::add_repository;
 use trued_testkit::mtls::credentials;
 use trued_testkit::placement::FirstAvailable;
-
-use crate::recipes::policies;
+use trued_testkit::recipes::recipe;
 
 /// Eight fileservers in separate racks. The first five are in the EU, and the last four have HDDs.
 const FILESERVERS: [&str; 3] = [
@@ -39,7 +39,8 @@ const FILESERVERS: [&str; 3] = [
     r"INSERT INTO fileservers
              (id, name, rack_id, url, health, health_since, counts_for_replication, capacity,
               disk_free, seen_at)
-      SELECT id, 'fs-' || name, id, 'https://unused', 'online', 0, TRUE, 1 << 40, 1 << 40, now
+      SELECT id, 'fs-' || name, id, 'https://unused', 'online', 0, TRUE, 1099511627776,
+             1099511627776, now
         FROM racks, clock",
     r"INSERT INTO fileserver_labels (fileserver_id, key, value)
       SELECT id, 'region', 'eu' FROM fileservers WHERE id <= 5
@@ -79,7 +80,10 @@ struct Fleet {
 impl Fleet {
     /// Creates a fleet without repositories. Plans sample it above `max_repositories`.
     async fn new(max_repositories: u64) -> Self {
-        let scratch = ScratchDatabase::sqlite().await.unwrap();
+        Self::in_database(ScratchDatabase::sqlite().await.unwrap(), max_repositories).await
+    }
+
+    async fn in_database(scratch: ScratchDatabase, max_repositories: u64) -> Self {
         let db = scratch.database();
         let source = GoalEvaluator::new(db.url()).unwrap();
         let agents = AgentClient::new(&credentials("c", Role::Controller, 1)).unwrap();
@@ -121,14 +125,18 @@ impl Fleet {
 
     async fn populated(max_repositories: u64) -> Self {
         let fleet = Self::new(max_repositories).await;
+        fleet.populate().await;
+        fleet
+    }
+
+    async fn populate(&self) {
         for (name, holders) in REPOSITORIES {
             let holders: Vec<_> = holders.iter().copied().map(FileserverId).collect();
             let checksum = Checksum { key: 1, sum: [1; 32] };
-            add_repository(&fleet.admin.db, name, 3, &checksum, &holders).await;
+            add_repository(&self.admin.db, name, 3, &checksum, &holders).await;
         }
-        fleet.execute("UPDATE replicas SET verified_at = (SELECT now FROM clock)").await;
-        fleet.execute("UPDATE repositories SET bytes = 2 << 30 WHERE name LIKE 'large/%'").await;
-        fleet
+        self.execute("UPDATE replicas SET verified_at = (SELECT now FROM clock)").await;
+        self.execute("UPDATE repositories SET bytes = 2147483648 WHERE owner = 'large'").await;
     }
 
     async fn execute(&self, sql: &'static str) {
@@ -157,8 +165,7 @@ fn path_of(goal: &str) -> String {
 
 /// Returns a recipe of the cookbook, or a built-in goal.
 fn text_of(goal: &str) -> String {
-    let recipe = policies().find(|text| text.lines().next().unwrap().ends_with(goal));
-    recipe.map_or_else(|| builtin_files()[&path_of(goal)].clone(), str::to_owned)
+    builtin_files().remove(&path_of(goal)).unwrap_or_else(|| recipe(goal).text)
 }
 
 /// Replaces the first `from` in a goal.
@@ -166,4 +173,17 @@ fn edit(goal: &str, from: &str, to: &str) -> ChangeSource {
     let text = text_of(goal);
     assert!(text.contains(from), "{goal} has no {from:?}");
     ChangeSource::Edit([(path_of(goal), text.replacen(from, to, 1))].into())
+}
+
+#[tokio::test]
+async fn only_an_admin_adds_or_changes_a_storage_limit() {
+    let fleet = Fleet::new(100).await;
+    let error = fleet.try_apply(edit("owners-fit", "10GiB", "1GiB")).await.unwrap_err();
+    assert!(error.message.contains("admin"), "{error:?}");
+
+    fleet.install(&["owners-fit"]).await;
+    let observe = edit("owners-fit", "-- param", "-- mode: observe\n-- param");
+    let error = fleet.try_apply(observe).await.unwrap_err();
+    assert!(error.message.contains("admin"), "{error:?}");
+    fleet.try_apply(edit("owners-fit", "An owner", "A tenant")).await.unwrap();
 }

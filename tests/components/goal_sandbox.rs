@@ -19,7 +19,7 @@ use trued_goals::{Goal, SqlEngine};
 const SECRET: [u8; 32] = [9; 32];
 
 fn goal_file(sql: &str, header: &str) -> String {
-    format!("-- goal: x\n-- summary: X.\n-- subject: key\n-- timeout: 1m\n{header}--\n{sql}\n")
+    format!("-- summary: X.\n-- timeout: 1m\n{header}--\n{sql}\n")
 }
 
 /// Builds a goal with the given query, bypassing file validation.
@@ -94,7 +94,7 @@ async fn validation_rejects_attacks_with_location_and_reason() {
         for (sql, why) in REJECTED_QUERIES {
             let message = validate_as_file(&source, sql).await.expect_err(sql);
             assert!(
-                message.starts_with("goals/x.sql:6:") && message.contains(why),
+                message.starts_with("goals/x.sql:4:") && message.contains(why),
                 "{sql}: {message}"
             );
         }
@@ -125,7 +125,7 @@ async fn unpublished_tables_are_unreadable() {
             if source.engine() == SqlEngine::Sqlite {
                 let message = message.expect_err(sql);
                 assert!(
-                    message.starts_with("goals/x.sql:6:") && message.contains("not published"),
+                    message.starts_with("goals/x.sql:4:") && message.contains("not published"),
                     "{sql}: {message}"
                 );
             }
@@ -346,10 +346,9 @@ async fn reused_sqlite_session_sees_new_rows_and_a_new_schema() {
     assert_eq!(source.collect(&goal, 10).await.unwrap().0.len(), 2);
 
     // The recheck reads one row of a query that never ends.
-    let mut endless = goal.clone();
     let sql =
-        "WITH RECURSIVE r (n) AS (SELECT 1 UNION ALL SELECT 2 FROM r) SELECT n FROM r WHERE n = 1";
-    endless.recheck = Some(unvalidated_goal(SqlEngine::Sqlite, sql).query);
+        "WITH RECURSIVE r (key) AS (SELECT 'a' UNION ALL SELECT 'b' FROM r) SELECT key FROM r";
+    let mut endless = unvalidated_goal(SqlEngine::Sqlite, sql);
     assert!(source.recheck_at(&endless, &subject, None).await.unwrap());
     // This would time out if it had to wait for that query's deadline.
     endless.timeout = trued_testkit::secs(2);
@@ -449,20 +448,12 @@ async fn disabling_statement_timeout_does_not_extend_goal_or_affect_others() {
     let source = GoalEvaluator::new(scratch.url()).unwrap();
     let mut endless = unvalidated_goal(
         SqlEngine::Postgres,
-        "SELECT count(*)::text AS key FROM generate_series(1, 100000000000) AS g(i) WHERE i < 0",
+        r"SELECT count(*)::text AS key
+            FROM set_config('statement_timeout', '0', false) AS setting,
+                 generate_series(length(setting), 100000000000) AS g(i)
+           WHERE i < 0",
     );
     endless.timeout = Duration::from_secs(2);
-    let population = "-- population: SELECT 1 AS n\n";
-    let with_population = Goal::parse(
-        Path::new("goals/x.sql"),
-        &goal_file("SELECT 'a' AS key", population),
-        SqlEngine::Postgres,
-    )
-    .unwrap();
-    endless.population = with_population.population;
-    if let Some(trued_goals::file::Population::Query(query)) = &mut endless.population {
-        query.text = "SELECT length(set_config('statement_timeout', '0', false)) AS n".to_owned();
-    }
     let started = Instant::now();
     let quick = unvalidated_goal(SqlEngine::Postgres, "SELECT 'a' AS key");
     let (slow_result, other) =
@@ -601,4 +592,43 @@ async fn migrate_reports_missing_createrole_privilege() {
     for text in [format!("DROP OWNED BY {name}"), format!("DROP ROLE {name}")] {
         sqlx::query(sqlx::AssertSqlSafe(text)).execute(&mut main).await.unwrap();
     }
+}
+
+#[tokio::test]
+async fn own_query_is_sandboxed_like_a_goal() {
+    let sqlite = ScratchDatabase::sqlite().await.unwrap();
+    let mut sources = vec![GoalEvaluator::new(sqlite.url()).unwrap()];
+    let postgres = postgres().await;
+    sources.extend(postgres.iter().map(|(_, source)| source.clone()));
+    for source in sources {
+        let private = [("SELECT * FROM secrets", "42501"), ("SELECT * FROM tokens", "42501")];
+        for (sql, why) in REJECTED_QUERIES.into_iter().chain(private) {
+            let result = source.query(Path::new("q"), sql, 1, Duration::from_mins(1)).await;
+            let message = result.expect_err(sql).message;
+            assert!(message.contains(why), "{sql}: {message}");
+        }
+        assert!(source.views().await.unwrap().iter().all(|view| !view.columns.is_empty()));
+    }
+}
+
+#[tokio::test]
+async fn abandoned_own_query_ends_on_the_server() {
+    let Some((scratch, source)) = postgres().await else { return };
+    let mut observer = PgConnection::connect(scratch.url()).await.unwrap();
+    let mut is_running = async || {
+        let text = "SELECT count(*) > 0
+                      FROM pg_stat_activity
+                     WHERE datname = current_database()
+                       AND state = 'active'
+                       AND query LIKE '/* goal.evaluate%'";
+        sqlx::query_scalar::<_, bool>(text).fetch_one(&mut observer).await.unwrap()
+    };
+    let slow = "SELECT count(*)
+                  FROM (SELECT generate_series(1, 100000000000)) AS numbers";
+    let wait = Duration::from_mins(1);
+    tokio::select! {
+        result = source.query(Path::new("q"), slow, 1, 5 * wait) => panic!("{result:?}"),
+        () = trued_testkit::wait_until_async("the query runs", wait, &mut is_running) => {}
+    }
+    trued_testkit::wait_until_async("the query ends", wait, async || !is_running().await).await;
 }

@@ -23,8 +23,8 @@ fn goals_dir() -> &'static Path {
     Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/goals"))
 }
 
-fn goal(engine: SqlEngine, subject: &str, header: &str, sql: &str) -> Goal {
-    let text = format!("-- goal: x\n-- summary: X.\n-- subject: {subject}\n{header}--\n{sql}\n");
+fn goal(engine: SqlEngine, header: &str, sql: &str) -> Goal {
+    let text = format!("-- summary: X.\n{header}--\n{sql}\n");
     Goal::parse(Path::new("goals/x.sql"), &text, engine).unwrap()
 }
 
@@ -97,7 +97,7 @@ async fn goals_read_the_labels_of_a_fixture() {
     for tables in scratch_databases().await {
         let source = GoalEvaluator::new(tables.url()).unwrap().with_session_reuse();
         let mut scratch = FixtureDatabase::connect(tables.url()).await.unwrap();
-        let goal = goal(source.engine(), "replica", "", sql);
+        let goal = goal(source.engine(), "", sql);
         // The second run fails on a duplicate key unless the first run's labels were cleared.
         for _ in 0..2 {
             assert_eq!(fixture::run(&mut scratch, &source, &goal, &case).await.unwrap(), None);
@@ -132,7 +132,7 @@ async fn invalid_fixture_rows_are_named() {
     for tables in scratch_databases().await {
         let source = GoalEvaluator::new(tables.url()).unwrap().with_session_reuse();
         let mut scratch = FixtureDatabase::connect(tables.url()).await.unwrap();
-        let goal = goal(source.engine(), "key", "", "SELECT name AS key FROM racks");
+        let goal = goal(source.engine(), "", "SELECT name AS key FROM racks");
         for (rows, expected) in &problems {
             let text = format!(
                 "[[case]]\nname = 'x'\nrepositories = [{{ name = 'p' }}]\n{rows}\nexpect = []"
@@ -196,26 +196,26 @@ async fn check_error(source: &GoalEvaluator, text: &str) -> String {
 /// The error gives the file, line, column and SQLSTATE.
 #[tokio::test]
 async fn invalid_file_is_reported_with_location() {
-    let valid = "-- goal: x\n-- summary: X.\n-- subject: repository\n--\nSELECT r.repository_id\n  \
+    let valid = "-- summary: X.\n--\nSELECT r.repository_id\n  \
          FROM replicas r\n WHERE NOT r.in_sync\n";
     let edits: [(&str, &str, &str); 12] = [
         ("42601 empty", "", "x.sql:1:1: the file is empty"),
-        ("42601 half a header", &valid[..20], "x.sql:2:10: the file ends in the middle"),
+        ("42601 half a header", &valid[..9], "x.sql:1:10: there is no query"),
         (
             "42601 half-written",
             &valid[..valid.len() - 9],
-            "x.sql:7:13: the file ends in the middle",
+            "x.sql:5:13: the file ends in the middle",
         ),
         (
             "42601 half a parenthesis",
             &valid.replace("WHERE NOT", "WHERE (NOT"),
-            "x.sql:7:8: this parenthesis is not closed",
+            "x.sql:5:8: this parenthesis is not closed",
         ),
-        ("42601 syntax error", &valid.replace("WHERE NOT", "WHERE WHERE NOT"), "x.sql:7:8: "),
+        ("42601 syntax error", &valid.replace("WHERE NOT", "WHERE WHERE NOT"), "x.sql:5:8: "),
         (
             "42601 no comma",
             &valid.replace("y_id\n", "y_id AS repository_id 'of '\n"),
-            "x.sql:5:41: ",
+            "x.sql:3:41: ",
         ),
         ("42703 wrong column", &valid.replace("r.in_sync", "r.in_sink"), "in_sink"),
         (
@@ -224,24 +224,24 @@ async fn invalid_file_is_reported_with_location() {
             "did you mean \"replicas\"?",
         ),
         (
-            "42703 wrong subject",
-            &valid.replace("r.repository_id", "r.repository_id AS repo_id"),
-            "did you mean \"repository_id\"?",
+            "F0000 wrong subject",
+            &format!("-- repair: re-replicate\n{}", valid.replace("y_id", "y_id AS repo_id")),
+            "as in `id AS repository_id`",
         ),
         (
             "25006 DELETE",
             &valid.replace("SELECT r.repository_id", "DELETE"),
-            "x.sql:5:1: a goal must be one",
+            "x.sql:3:1: a goal must be one",
         ),
         (
             "42601 two statements",
             &valid.replace("r.in_sync", "r.in_sync; DELETE FROM replicas"),
-            "x.sql:7:23: a second statement",
+            "x.sql:5:23: a second statement",
         ),
         (
             "42501 pg_sleep",
             &valid.replace("NOT r.in_sync", "pg_sleep(100) IS NULL"),
-            "x.sql:7:8: pg_sleep() is not allowed",
+            "x.sql:5:8: pg_sleep() is not allowed",
         ),
     ];
     for tables in scratch_databases().await {
@@ -267,7 +267,7 @@ async fn invalid_file_is_reported_with_location() {
 async fn query_that_cannot_be_planned_is_invalid() {
     let Some(tables) = trued_db::testing::postgres().await else { return };
     let sql = "SELECT name AS key FROM racks WHERE id > 1 / 0";
-    let text = goal(SqlEngine::Postgres, "key", "", sql).text;
+    let text = goal(SqlEngine::Postgres, "", sql).text;
     let error = check_error(&GoalEvaluator::new(tables.url()).unwrap(), &text).await;
     assert!(error.contains("division by zero (22012)"), "{error}");
     tables.close().await;
@@ -284,56 +284,55 @@ async fn engine_error_has_location_and_message() {
         for (sql, location, on_sqlite, on_postgres) in [
             (
                 query("repositories", "zorkmid > 3"),
-                "6:29: ",
+                "4:29: ",
                 "no such column: zorkmid (42703)",
                 "column \"zorkmid\" does not exist (42703)",
             ),
             // Generated columns are suggested too.
             (
                 query("repositories", "miscountd"),
-                "6:29: ",
+                "4:29: ",
                 "did you mean \"miscounted\"?",
                 "did you mean \"miscounted\"?",
             ),
             (
                 query("zorkmids", "TRUE"),
-                "6:8: ",
+                "4:8: ",
                 "no such table: zorkmids (42P01)",
                 "relation \"zorkmids\" does not exist (42P01)",
             ),
             (
                 query("repositories", "q.bytes > 3"),
-                "6:29: ",
+                "4:29: ",
                 "no such column: q.bytes",
                 "missing FROM-clause entry for table \"q\"",
             ),
             (
                 query("fileservers f, racks", "name = 'a'"),
-                "6:37: ",
+                "4:37: ",
                 "ambiguous column name: name",
                 "column reference \"name\" is ambiguous",
             ),
             (
                 query("repositories", "lenght(name) > 3"),
-                "6:29: ",
+                "4:29: ",
                 "no such function: lenght (42883)",
                 "does not exist (42883)",
             ),
             (
                 query("repositories", "bytes > 1GiB"),
-                "6:",
+                "4:",
                 "unrecognized token: \"1GiB\" (42601)",
                 "(42601)",
             ),
             (
                 query("repositories", "bytes > > 1"),
-                "6:",
+                "4:",
                 "near \">\": syntax error (42601)",
                 "syntax error at or near \">\" (42601)",
             ),
         ] {
-            let problem =
-                source.check(&goal(source.engine(), "repository", "", &sql)).await.unwrap_err();
+            let problem = source.check(&goal(source.engine(), "", &sql)).await.unwrap_err();
             let expected =
                 if source.engine() == SqlEngine::Sqlite { on_sqlite } else { on_postgres };
             assert!(
@@ -352,25 +351,19 @@ async fn unknown_column_error_has_location_and_suggestion() {
         let source = GoalEvaluator::new(tables.url()).unwrap();
         let sql = "SELECT p.id AS repository_id, :now AS \"ä\",\n       f.rack\n  \
              FROM repositories p, fileservers f";
-        let problem =
-            source.check(&goal(source.engine(), "repository", "", sql)).await.unwrap_err();
+        let problem = source.check(&goal(source.engine(), "", sql)).await.unwrap_err();
         assert!(problem.is_definition_error);
-        assert!(problem.message.starts_with("goals/x.sql:6:"), "{problem}");
+        assert!(problem.message.starts_with("goals/x.sql:4:"), "{problem}");
         assert!(problem.message.contains("did you mean \"rack_id\"?"), "{problem}");
         if source.engine() == SqlEngine::Postgres {
             assert!(
                 problem
                     .message
-                    .starts_with("goals/x.sql:6:8: column f.rack does not exist (42703)"),
+                    .starts_with("goals/x.sql:4:8: column f.rack does not exist (42703)"),
                 "{problem}"
             );
         }
-        let numbers = goal(
-            source.engine(),
-            "repository",
-            "",
-            "SELECT name AS repository_id FROM repositories",
-        );
+        let numbers = goal(source.engine(), "", "SELECT name AS repository_id FROM repositories");
         let problem = source.check(&numbers).await.unwrap_err();
         assert!(
             problem.message.contains("column \"repository_id\" is text and must be a number"),
@@ -386,13 +379,12 @@ async fn slow_query_times_out_without_blocking_others() {
         let source = GoalEvaluator::new(tables.url()).unwrap();
         let endless = goal(
             source.engine(),
-            "repository",
             "-- timeout: 1500ms\n",
             "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n \
              WHERE i < 0 OR i > 0)\nSELECT count(*) AS repository_id FROM n WHERE i < 0",
         );
         source.check(&endless).await.unwrap();
-        let quick = goal(source.engine(), "key", "", "SELECT 'a' AS key");
+        let quick = goal(source.engine(), "", "SELECT 'a' AS key");
         let started = Instant::now();
         let others = async {
             let mut slowest = Duration::ZERO;
@@ -405,7 +397,7 @@ async fn slow_query_times_out_without_blocking_others() {
         };
         let (result, slowest) = tokio::join!(evaluate(&source, &endless), others);
         let problem = result.unwrap_err();
-        let expected_message = "goals/x.sql:6:1: timed out after 1500ms (57014); ";
+        let expected_message = "goals/x.sql:4:1: timed out after 1500ms (57014); ";
         assert!(problem.message.starts_with(expected_message), "{problem}");
         assert!(!problem.is_definition_error);
         assert!(started.elapsed() < Duration::from_millis(3_400), "{:?}", started.elapsed());
@@ -428,11 +420,11 @@ async fn rows_beyond_max_rows_are_dropped() {
             )
             SELECT i AS repository_id
               FROM n";
-        let bounded = goal(source.engine(), "repository", "-- max-rows: 1200\n", sql);
+        let bounded = Goal { max_rows: 1_200, ..goal(source.engine(), "", sql) };
         let (rows, more) = evaluate(&source, &bounded).await.unwrap();
         assert_eq!(rows.len(), 1_200);
         assert!(more);
-        let exact = goal(source.engine(), "repository", "-- max-rows: 5000\n", sql);
+        let exact = Goal { max_rows: 5_000, ..goal(source.engine(), "", sql) };
         let (rows, more) = evaluate(&source, &exact).await.unwrap();
         assert_eq!(rows.len(), 5_000);
         assert!(!more);
@@ -446,7 +438,6 @@ async fn parameters_and_evidence_preserve_types() {
         let source = GoalEvaluator::new(tables.url()).unwrap();
         let goal = goal(
             source.engine(),
-            "key",
             "-- param: age = 7d\n-- param: size = 2MiB\n-- param: share = 25%\n\
              -- param: word = it's\n",
             "SELECT :word AS key, :age AS age, :size AS size, :share AS share, :now - :age AS \
@@ -471,8 +462,7 @@ async fn invalid_row_error_names_row_and_column() {
     for tables in scratch_databases().await {
         let source = GoalEvaluator::new(tables.url()).unwrap();
         let sql = "SELECT 1 AS repository_id, 5 AS priority UNION ALL SELECT 2, 5000";
-        let problem =
-            evaluate(&source, &goal(source.engine(), "repository", "", sql)).await.unwrap_err();
+        let problem = evaluate(&source, &goal(source.engine(), "", sql)).await.unwrap_err();
         assert!(
             problem.message.contains(": row 2: column \"priority\" is 5000, not between 0 and 999")
                 && !problem.message.starts_with("goals/x.sql: "),
@@ -480,8 +470,7 @@ async fn invalid_row_error_names_row_and_column() {
             problem.message
         );
         let sql = "SELECT NULLIF(i, 1) AS repository_id FROM (SELECT 1 AS i) AS one";
-        let problem =
-            evaluate(&source, &goal(source.engine(), "repository", "", sql)).await.unwrap_err();
+        let problem = evaluate(&source, &goal(source.engine(), "", sql)).await.unwrap_err();
         assert!(
             problem.message.contains(": row 1: column \"repository_id\" is NULL or missing"),
             "{}",
@@ -493,31 +482,24 @@ async fn invalid_row_error_names_row_and_column() {
 }
 
 #[tokio::test]
-async fn population_comes_from_counters_or_a_query() {
+async fn population_is_the_counter_of_the_subject() {
+    let counters = r"
+        UPDATE counters
+           SET value = CASE name WHEN 'repositories' THEN 14 ELSE 42 END";
     for tables in scratch_databases().await {
         let source = GoalEvaluator::new(tables.url()).unwrap();
-        for (population, expected) in
-            [("", None), ("repositories", Some(0)), ("SELECT 40 + 2 AS n", Some(42))]
-        {
-            let header = if population.is_empty() {
-                String::new()
-            } else {
-                format!("-- population: {population}\n")
-            };
-            let goal = goal(source.engine(), "key", &header, "SELECT 'a' AS key");
+        trued_db::testing::query(tables.database(), counters).execute().await.unwrap();
+        for (sql, expected) in [
+            ("SELECT 'a' AS key", None),
+            ("SELECT 1 AS repository_id", Some(14)),
+            ("SELECT 1 AS repository_id, 2 AS fileserver_id", Some(42)),
+        ] {
+            let goal = goal(source.engine(), "", sql);
             source.check(&goal).await.unwrap();
-            let (sender, mut receiver) = mpsc::channel(2);
-            assert_eq!(source.evaluate(&goal, sender).await.unwrap().population, expected);
-            assert!(receiver.recv().await.is_some());
+            let (rows, evaluated) = source.collect(&goal, 2).await.unwrap();
+            assert_eq!(evaluated.population, expected, "{sql}");
+            assert_eq!(rows.len(), 1, "{sql}");
         }
-        let names =
-            goal(source.engine(), "key", "-- population: SELECT 'p' AS n\n", "SELECT 'a' AS key");
-        let message = source.collect(&names, 1).await.unwrap_err().message;
-        assert!(
-            message
-                .starts_with("goals/x.sql:4:16: population: the query does not return an integer"),
-            "{message}"
-        );
         tables.close().await;
     }
 }
@@ -526,8 +508,7 @@ async fn population_comes_from_counters_or_a_query() {
 async fn session_is_read_only() {
     for tables in scratch_databases().await {
         let source = GoalEvaluator::new(tables.url()).unwrap();
-        let mut goal =
-            goal(source.engine(), "repository", "", "SELECT id AS repository_id FROM repositories");
+        let mut goal = goal(source.engine(), "", "SELECT id AS repository_id FROM repositories");
         // Simulate a write that got past the tokenizer.
         goal.query.text = match source.engine() {
             SqlEngine::Sqlite => {
@@ -545,7 +526,7 @@ async fn session_is_read_only() {
 async fn unreachable_database_is_not_a_goal_file_error() {
     for url in ["sqlite:/nowhere/at/all.sqlite", "postgres://nobody@127.0.0.1:1/none"] {
         let source = GoalEvaluator::new(url).unwrap();
-        let goal = goal(source.engine(), "key", "", "SELECT 'a' AS key");
+        let goal = goal(source.engine(), "", "SELECT 'a' AS key");
         let problem = evaluate(&source, &goal).await.unwrap_err();
         assert!(!problem.is_definition_error, "{problem}");
         assert!(source.recheck(&goal, &Subject::Repository(RepositoryId(1))).await.is_err());
@@ -574,7 +555,7 @@ async fn cancelled_evaluation_stops_before_timeout() {
         )
         SELECT count(*) AS repository_id
           FROM n";
-    let endless = goal(SqlEngine::Sqlite, "repository", "-- timeout: 10m\n", sql);
+    let endless = goal(SqlEngine::Sqlite, "-- timeout: 10m\n", sql);
     let path = Path::new(tables.url().strip_prefix("sqlite:").unwrap()).canonicalize().unwrap();
     // Only the evaluation may have the file open.
     tables.database().close().await;
@@ -622,10 +603,9 @@ async fn unknown_quoted_identifier_is_an_error() {
     for tables in scratch_databases().await {
         let source = GoalEvaluator::new(tables.url()).unwrap();
         let sql = "SELECT id AS repository_id FROM repositories WHERE \"nmae\" = 'x'";
-        let problem =
-            source.check(&goal(source.engine(), "repository", "", sql)).await.unwrap_err();
+        let problem = source.check(&goal(source.engine(), "", sql)).await.unwrap_err();
         assert!(
-            problem.message.contains("x.sql:5:52: ")
+            problem.message.contains("x.sql:3:52: ")
                 && problem.message.contains("did you mean \"name\"?"),
             "{problem}"
         );

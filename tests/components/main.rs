@@ -4,6 +4,7 @@
 
 mod balance;
 mod databases;
+mod derived_subjects;
 mod dry_runs;
 mod fuzz;
 mod gate;

@@ -4,12 +4,13 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use trued_db::scratch::ScratchDatabase;
 use trued_db::testing::{query, scratch_databases};
-use trued_goals::Goal;
 use trued_goals::session::{GoalError, GoalEvaluator};
+use trued_goals::{Goal, library};
 use trued_model::ByteSize;
 use trued_model::fleet::ObjectFormat;
 use trued_model::labels::LabelChange;
 use trued_model::placement::NewRepository;
+use trued_revisions::Definitions;
 
 /// Returns databases with fileserver 1 in the zone `eu` and fileserver 2 in `us`.
 async fn fleets() -> Vec<ScratchDatabase> {
@@ -35,8 +36,8 @@ async fn forbidden(
 ) -> Result<Vec<i64>, GoalError> {
     let evaluator = GoalEvaluator::new(scratch.url()).unwrap();
     let text = format!(
-        "-- goal: x\n-- summary: X.\n-- kind: placement\n-- subject: replica\n\
-         -- repair: relocate\n-- param: home = eu\n--\n\
+        "-- summary: X.\n-- kind: placement\n\
+         -- param: home = eu\n--\n\
          SELECT repository_id, fileserver_id FROM placements p\n\
          WHERE zone <> :home AND {condition};\n"
     );
@@ -47,6 +48,7 @@ async fn forbidden(
         replication_factor: 2,
         bytes: ByteSize::new(7),
         labels: LabelChange::parse(&["home=eu", "secret"]).unwrap().set,
+        parent_id: None,
         preferred: BTreeSet::new(),
         shared_bytes: ByteSize::ZERO,
     };
@@ -59,6 +61,7 @@ async fn rule_sees_the_new_repository_with_its_labels() {
     for scratch in fleets().await {
         for condition in [
             "repository LIKE 'eu/%' AND bytes = 7 AND replication_factor = 2",
+            "owner = 'eu' AND repository_id IN (SELECT id FROM repositories WHERE owner = 'eu')",
             "created_at = :now AND last_used_at = :now AND last_read_at IS NULL",
             "repository_id IN (SELECT repository_id FROM repository_labels
                                 WHERE key = 'home' AND value = 'eu')",
@@ -97,4 +100,35 @@ async fn new_repository_has_every_column_of_placements() {
     let columns: String = query(sqlite.database(), columns).scalar().await.unwrap();
     let found = forbidden(sqlite, "eu/a", &format!("COALESCE({columns}, '') = ''")).await;
     assert_eq!(found, Ok(vec![2]));
+}
+
+#[tokio::test]
+async fn strict_rule_may_read_only_columns_that_a_new_repository_has() {
+    let databases = fleets().await;
+    let columns = "SELECT name FROM pragma_table_xinfo('repositories')";
+    let columns: Vec<String> = query(databases[0].database(), columns).scalars().await.unwrap();
+    for scratch in &databases {
+        let evaluator = GoalEvaluator::new(scratch.url()).unwrap();
+        let repairs = Definitions::builtin(evaluator.engine()).repairs.subjects();
+        let mut accepted = BTreeSet::new();
+        for column in &columns {
+            let condition = format!(
+                "repository_id IN (SELECT id FROM repositories r WHERE r.{column} IS NULL)"
+            );
+            let text = format!(
+                r"-- kind: strict-placement
+                  SELECT repository_id, fileserver_id
+                    FROM placements
+                   WHERE {condition};"
+            );
+            let checked = library::check(Path::new("x.sql"), &text, &evaluator, &repairs).await;
+            if let Err(error) = checked {
+                assert!(error.message.contains("only these columns"), "{}", error.message);
+            } else {
+                forbidden(scratch, "eu/a", &condition).await.expect(column);
+                accepted.insert(column.as_str());
+            }
+        }
+        assert!(accepted.contains("parent_id") && !accepted.contains("lfs_bytes"), "{accepted:?}");
+    }
 }

@@ -1,6 +1,5 @@
-//! Tests the examples in `docs/how-to/write-a-goal.md` on both engines. The first goal must pass
-//! its fixture, and each recipe must load, run and return the documented subjects. Also tests
-//! the goal in `docs/how-to/handle-a-hot-repository.md`, and the conditions of the policy cookbook.
+//! Tests the goals in the documentation: their length, their triggers, and their rows on both
+//! engines.
 
 use std::ops::Range;
 use std::path::Path;
@@ -8,27 +7,22 @@ use trued_db::testing::scratch_databases;
 use trued_goals::fixture::{self, Expected, Fixture, FixtureCase, FixtureDatabase};
 use trued_goals::session::GoalEvaluator;
 use trued_goals::{Goal, SqlEngine, library};
-use trued_model::goal::SubjectKind;
+use trued_model::goal::{GoalEvent, Severity, SubjectKind};
+use trued_testkit::recipes::{Recipe, recipe, recipes};
 
 const PAGE: &str = include_str!("../../docs/how-to/write-a-goal.md");
+const FIRST_EXAMPLE: &str = "repositories-are-small";
 
-/// A fenced code block and the first non-empty line after it.
-struct CodeBlock {
-    text: String,
-    after: String,
+fn fixtures() -> impl Iterator<Item = Vec<FixtureCase>> {
+    PAGE.split("```toml\n").skip(1).map(|rest| cases(rest.split_once("```").unwrap().0))
 }
 
-fn blocks(language: &str) -> Vec<CodeBlock> {
-    let opening = format!("```{language}\n");
-    let parts = PAGE.split(&opening).skip(1).map(|part| part.split_once("\n```").unwrap());
-    let after =
-        |rest: &str| rest.lines().find(|line| !line.is_empty()).unwrap_or_default().to_owned();
-    parts.map(|(text, rest)| CodeBlock { text: format!("{text}\n"), after: after(rest) }).collect()
+fn recipes_in(page: &str) -> Vec<Recipe> {
+    recipes().into_iter().filter(|recipe| recipe.page.ends_with(page)).collect()
 }
 
-fn goal(text: &str, engine: SqlEngine) -> Goal {
-    let name = text.lines().next().unwrap().strip_prefix("-- goal:").unwrap().trim();
-    Goal::parse(Path::new(&format!("{name}.sql")), text, engine)
+fn goal(recipe: &Recipe, engine: SqlEngine) -> Goal {
+    Goal::parse(Path::new(&recipe.path()), &recipe.text, engine)
         .unwrap_or_else(|error| panic!("{error}"))
 }
 
@@ -36,8 +30,9 @@ fn cases(text: &str) -> Vec<FixtureCase> {
     Fixture::parse(Path::new("docs/how-to/write-a-goal.md"), text).unwrap().case
 }
 
-/// Parses the subjects from a sentence such as "Returns `a`, `b`.".
-fn documented_subjects(line: &str) -> Vec<Expected> {
+/// Parses the subjects from the sentence after a recipe, such as "Returns `a`, `b`.".
+fn documented_subjects(recipe: &Recipe) -> Vec<Expected> {
+    let line = PAGE.split_once(&recipe.text).unwrap().1.lines().nth(2).unwrap();
     let sentence =
         line.strip_prefix("Returns ").unwrap_or_else(|| panic!("no `Returns …`: {line}"));
     let subjects = sentence.split("`. ").next().unwrap().split('`').skip(1).step_by(2);
@@ -46,13 +41,13 @@ fn documented_subjects(line: &str) -> Vec<Expected> {
 
 #[tokio::test]
 async fn first_example_passes_its_fixture() {
-    let first = &blocks("sql")[0];
-    let fixture = cases(&blocks("toml")[0].text);
+    let first = recipe(FIRST_EXAMPLE);
+    let fixture = fixtures().next().unwrap();
     assert!(fixture.iter().any(|case| case.expect.is_empty()) && fixture.len() > 1);
     for tables in scratch_databases().await {
         let source = GoalEvaluator::new(tables.url()).unwrap().with_session_reuse();
         let mut scratch = FixtureDatabase::connect(tables.url()).await.unwrap();
-        let goal = goal(&first.text, source.engine());
+        let goal = goal(&first, source.engine());
         source.check(&goal).await.unwrap();
         for case in &fixture {
             let diff = fixture::run(&mut scratch, &source, &goal, case).await.unwrap();
@@ -66,14 +61,15 @@ async fn first_example_passes_its_fixture() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn recipes_return_documented_subjects() {
-    let recipes: Vec<CodeBlock> = blocks("sql").into_iter().skip(1).collect();
+    let mut recipes = recipes_in("write-a-goal.md");
+    recipes.retain(|recipe| recipe.name != FIRST_EXAMPLE);
     assert_eq!(recipes.len(), 4, "the page should have four recipes");
     assert_eq!(
         PAGE.matches("\n### ").count(),
         5,
         "expected one heading per recipe and one for the example fleet"
     );
-    let fleet = cases(&blocks("toml").last().unwrap().text).remove(0);
+    let fleet = fixtures().last().unwrap().remove(0);
     let known = trued_planner::library::shipped().unwrap();
     let known = known.subjects();
     let mut failed = Vec::new();
@@ -81,9 +77,9 @@ async fn recipes_return_documented_subjects() {
         let source = GoalEvaluator::new(tables.url()).unwrap().with_session_reuse();
         let mut scratch = FixtureDatabase::connect(tables.url()).await.unwrap();
         for recipe in &recipes {
-            let goal = goal(&recipe.text, source.engine());
+            let goal = goal(recipe, source.engine());
             library::check(&goal.path, &recipe.text, &source, &known).await.unwrap();
-            let case = FixtureCase { expect: documented_subjects(&recipe.after), ..fleet.clone() };
+            let case = FixtureCase { expect: documented_subjects(recipe), ..fleet.clone() };
             assert!(!case.expect.is_empty(), "{}: no expected subjects are documented", goal.name);
             if let Some(diff) = fixture::run(&mut scratch, &source, &goal, &case).await.unwrap() {
                 failed.push(format!("{} on {:?}:\n{diff}", goal.name, source.engine()));
@@ -97,8 +93,7 @@ async fn recipes_return_documented_subjects() {
 
 #[test]
 fn recipes_cover_every_subject_kind() {
-    let goals: Vec<_> =
-        blocks("sql").iter().map(|block| goal(&block.text, SqlEngine::Sqlite)).collect();
+    let goals: Vec<_> = recipes().iter().map(|recipe| goal(recipe, SqlEngine::Sqlite)).collect();
     for kind in SubjectKind::ALL {
         assert!(
             goals.iter().any(|goal| goal.subject == *kind),
@@ -121,7 +116,10 @@ fn load_case(
 ) -> FixtureCase {
     let names: Vec<_> = (0..fileservers).map(|n| format!("{{ name = 'fs{n}' }}")).collect();
     let expect = desired.map_or_else(String::new, |desired| {
-        let reason = format!("replication factor {factor}, but the load calls for {desired}");
+        let reason = format!(
+            "violates \"Repositories labelled replicas=auto have one replica per 2 minutes of CPU \
+             time a minute\": replication_factor {factor}, desired_replicas {desired}"
+        );
         format!("{{ subject = 'hot', reason = '{reason}' }}")
     });
     let mut traffic = Vec::new();
@@ -144,7 +142,7 @@ fn load_case(
            {{ name = 'hot', replication_factor = {factor}, labels = {{ replicas = 'auto' }} }},
            {{ name = 'manual', replication_factor = 5 }},
          ]
-         traffic_minutes = [{traffic}]
+         traffic = [{traffic}]
          expect = [{expect}]",
         names.join(", ")
     );
@@ -154,8 +152,7 @@ fn load_case(
 #[tokio::test]
 #[ignore = "slow"]
 async fn replication_factor_follows_load_and_converges() {
-    let page = include_str!("../../docs/how-to/handle-a-hot-repository.md");
-    let text = page.split_once("```sql\n").unwrap().1.split_once("```").unwrap().0;
+    let recipe = recipe("replicas-follow-load");
     let scenarios = [
         // Sustained load raises the factor, but a spike does not.
         (10, 3, vec![(0..15, 4)], Some(5)),
@@ -176,8 +173,8 @@ async fn replication_factor_follows_load_and_converges() {
     for tables in scratch_databases().await {
         let source = GoalEvaluator::new(tables.url()).unwrap().with_session_reuse();
         let mut scratch = FixtureDatabase::connect(tables.url()).await.unwrap();
-        let goal = goal(text, source.engine());
-        library::check(&goal.path, text, &source, &known).await.unwrap();
+        let goal = goal(&recipe, source.engine());
+        library::check(&goal.path, &goal.text, &source, &known).await.unwrap();
         for (fileservers, factor, load, desired) in &scenarios {
             let before = load_case(*fileservers, *factor, load, *desired);
             // One repair must meet the goal.
@@ -192,17 +189,22 @@ async fn replication_factor_follows_load_and_converges() {
     }
 }
 
-const COOKBOOK: &str = include_str!("../../docs/how-to/set-a-policy.md");
-
-pub(crate) fn policies() -> impl Iterator<Item = &'static str> {
-    COOKBOOK.split("```sql\n").skip(1).map(|rest| rest.split_once("```").unwrap().0)
+#[test]
+fn policies_have_at_most_eight_lines_of_sql() {
+    let policies = recipes_in("set-a-policy.md");
+    assert!(policies.len() >= 13);
+    for Recipe { text, .. } in policies {
+        assert!(text.lines().filter(|line| !line.starts_with("--")).count() <= 8, "{text}");
+    }
 }
 
 #[test]
-fn policies_have_at_most_eight_lines_of_sql() {
-    assert!(policies().count() >= 9);
-    for text in policies() {
-        assert!(text.lines().filter(|line| !line.starts_with("--")).count() <= 8, "{text}");
+fn recipes_have_at_most_three_header_lines_besides_parameters_and_safety_limits() {
+    for Recipe { text, .. } in recipes() {
+        let header = text.lines().map_while(|line| line.strip_prefix("-- ")?.split_once(':'));
+        let counted =
+            header.filter(|(key, _)| !["param", "breaker", "budget", "batch"].contains(key));
+        assert!(counted.count() <= 3, "{text}");
     }
 }
 
@@ -265,7 +267,7 @@ replicas = [
   { repository = "cooled", fileserver = "busy", since = "2d" },
   { repository = "moved", fileserver = "busy", since = "1h" },
 ]
-traffic_minutes = [
+traffic = [
   { minute = "1m ago", fileserver = "busy", dimension = "repository", repository = "hot", cpu_ms = "20m" },
   { minute = "2m ago", fileserver = "busy", dimension = "repository", repository = "hot", cpu_ms = "20m" },
   { minute = "1m ago", fileserver = "calm", dimension = "repository", repository = "hot", cpu_ms = "40m" },
@@ -274,6 +276,48 @@ traffic_minutes = [
   { minute = "1m ago", fileserver = "busy", dimension = "repository", repository = "moved", cpu_ms = "40m" },
 ]
 expect = ["hot@busy"]
+
+[[case]]
+name = "one-on-ssd"
+fileservers = [
+  { name = "a", labels = { disk = "hdd" } },
+  { name = "b" },
+  { name = "c", labels = { disk = "ssd" } },
+]
+repositories = [
+  { name = "prod/slow", on = ["a", "b"] },
+  { name = "prod/fast", on = ["a", "c"] },
+  { name = "team/slow", on = ["a", "b"] },
+]
+expect = ["prod/slow@a"]
+
+[[case]]
+name = "giants-apart"
+repositories = [
+  { name = "big/app", on = ["a", "b"] },
+  { name = "big/assets", on = ["b", "c"] },
+  { name = "big/other", on = ["a", "b", "c"] },
+]
+expect = ["big/app@b", "big/assets@b"]
+
+[[case]]
+name = "forks-away"
+repositories = [
+  { name = "parent", on = ["a", "b"] },
+  { name = "fork", on = ["b", "c"], columns = { parent_id = 1 } },
+]
+expect = ["fork@b"]
+
+[[case]]
+name = "forks-follow"
+repositories = [
+  { name = "parent", on = ["a", "b"] },
+  { name = "removed", on = ["a"], removed = true },
+  { name = "fork", on = ["b", "c"], columns = { parent_id = 1 } },
+  { name = "wider", on = ["b", "c"], replication_factor = 4, columns = { parent_id = 1 } },
+  { name = "orphan", on = ["b", "c"], columns = { parent_id = 2 } },
+]
+expect = ["fork@c"]
 "#;
 
 #[tokio::test]
@@ -283,8 +327,7 @@ async fn policies_return_exactly_their_violations() {
         let source = GoalEvaluator::new(tables.url()).unwrap().with_session_reuse();
         let mut scratch = FixtureDatabase::connect(tables.url()).await.unwrap();
         for case in cases(POLICY_CASES) {
-            let mut goals = policies().map(|text| goal(text, source.engine()));
-            let goal = goals.find(|goal| goal.name == case.name).unwrap();
+            let goal = goal(&recipe(&case.name), source.engine());
             let diff = fixture::run(&mut scratch, &source, &goal, &case).await.unwrap();
             assert_eq!(diff, None, "{} on {:?}", case.name, source.engine());
         }
@@ -295,9 +338,30 @@ async fn policies_return_exactly_their_violations() {
 
 #[test]
 fn expiry_recipe_neither_warns_nor_waits_for_its_schedule() {
-    let page = include_str!("../../docs/how-to/set-a-policy.md");
-    let recipe = page.split("```").find(|block| block.contains("-- goal:       tmp-expires"));
-    let recipe = recipe.unwrap();
-    assert!(recipe.contains("-- triggers:   repair-finished"), "{recipe}");
-    assert!(recipe.contains("-- health:     routine"), "{recipe}");
+    let goal = goal(&recipe("tmp-expires"), SqlEngine::Sqlite);
+    assert!(goal.triggers.contains(&GoalEvent::RepairFinished));
+    assert_eq!(goal.severity, Severity::Routine);
+    assert_eq!(goal.budget.per_day(), Some(100));
+}
+
+#[test]
+fn placement_recipes_react_to_changed_repositories_and_fileservers() {
+    let goals = recipes().into_iter().map(|recipe| goal(&recipe, SqlEngine::Sqlite));
+    for rule in goals.filter(Goal::is_enforced_placement_rule) {
+        for event in
+            [GoalEvent::RepositoryChanged, GoalEvent::FileserverChanged, GoalEvent::RepairFinished]
+        {
+            assert!(rule.triggers.contains(&event), "{} ignores {event}", rule.name);
+        }
+    }
+}
+
+#[test]
+fn no_trigger_defeats_a_batch_that_limits_a_rate() {
+    for name in ["all-have-four", "large-have-four", "hot-replicas-move", "payments-verified-daily"]
+    {
+        let goal = goal(&recipe(name), SqlEngine::Sqlite);
+        assert!(goal.batch.is_some() && goal.schedule.is_some(), "{name}");
+        assert!(goal.triggers.is_empty(), "{name}: {:?}", goal.triggers);
+    }
 }

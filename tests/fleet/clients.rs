@@ -6,10 +6,12 @@ use super::ledger::{RefValue, Register};
 use super::model::{Model, Repository};
 use super::operations::{Agenda, Operation};
 use super::promises::Promise;
+use super::storage_limit;
 use super::transport::{Access, Remote, Response, Role, Verdict, bearer};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
+use trued_model::storage_limit::STORAGE_LIMIT;
 use trued_testkit::git::git;
 use trued_testkit::rng::TestRng;
 use trued_testkit::secs;
@@ -31,6 +33,8 @@ pub struct Client<'a> {
     pub labels: BTreeMap<i64, BTreeSet<RefValue>>,
     /// The router for Git, instead of a random one.
     pub only_router: Option<usize>,
+    /// Collects the refusals by a storage limit while the user expects them.
+    pub limit_refusals: Option<Vec<String>>,
     last_request_failed: bool,
 }
 
@@ -47,6 +51,7 @@ impl<'a> Client<'a> {
             registers: BTreeMap::new(),
             labels: BTreeMap::new(),
             only_router: None,
+            limit_refusals: None,
             last_request_failed: false,
         }
     }
@@ -54,7 +59,8 @@ impl<'a> Client<'a> {
     /// Runs operations until stopped.
     pub fn run(&mut self, agenda: &Agenda) {
         while !self.model.is_stopped() {
-            let repositories = self.model.repositories();
+            let mut repositories = self.model.repositories();
+            repositories.retain(|one| !one.owner.name.starts_with(storage_limit::OWNER_PREFIX));
             let repository = &repositories[self.rng.index(repositories.len())];
             let turn = agenda.next(&mut self.rng);
             std::thread::sleep(turn.delay);
@@ -81,7 +87,7 @@ impl<'a> Client<'a> {
         }
     }
 
-    fn expects_faults(&self) -> bool {
+    pub fn expects_faults(&self) -> bool {
         !self.model.calm.holds() && !self.model.is_stopped()
     }
 
@@ -116,6 +122,14 @@ impl<'a> Client<'a> {
                 model.count("requests repeated without a fault");
                 std::thread::sleep(secs(2 * tries));
                 response = send();
+            }
+        }
+        if !response.is_served() && response.text.contains(STORAGE_LIMIT) {
+            response.verdict = Verdict::Refused;
+            let refusal = format!("{request}: {}", response.text);
+            match &mut self.limit_refusals {
+                Some(expected) => expected.push(refusal),
+                None => model.judge.report(Promise::StorageLimitsHold, refusal),
             }
         }
         let is_present = repository.is_none_or(|of| of.present.held_since(started));

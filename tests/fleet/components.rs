@@ -2,7 +2,7 @@
 
 use super::git_wrapper::GitWrappers;
 use super::network::Network;
-use super::residency;
+use super::{residency, storage_limit};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
@@ -123,6 +123,7 @@ impl ChaosFleet {
         fleet.on_database(&["migrate"]);
         assert!(fleet.install(|_| quick_repairs()));
         assert!(fleet.install_file(residency::PATH, residency::RULE));
+        assert!(fleet.install_file(storage_limit::PATH, storage_limit::GOAL));
         for (role, prefix, count) in [
             ("controller", "ctl", CONTROLLERS),
             ("worker", "wrk", WORKERS),

@@ -14,6 +14,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
+use trued_goals::{Goal, SqlEngine};
+use trued_model::goal::SubjectKind;
 use trued_testkit::rng::TestRng;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -444,9 +446,9 @@ fn inject_on_shared(fleet: &mut ChaosFleet, step: ScheduledFault) -> Option<Undo
 fn break_goal(fleet: &ChaosFleet, target: u64) -> Option<Undo> {
     let path = BREAKABLE_GOALS[index(target, BREAKABLE_GOALS.len())];
     let original = trued_testkit::goals::builtin(path);
-    let header = original.lines().take_while(|line| line.starts_with("--"));
-    let header: Vec<&str> = header.filter(|line| !line.starts_with("-- recheck")).collect();
-    let all = if original.contains("-- subject:    replica\n") {
+    let header: Vec<&str> = original.lines().take_while(|line| line.starts_with("--")).collect();
+    let goal = Goal::parse(path.as_ref(), &original, SqlEngine::Postgres).expect("valid goal");
+    let all = if goal.subject == SubjectKind::Replica {
         r"SELECT repository_id, fileserver_id, 500 AS priority, 'all' AS reason
             FROM replicas
            WHERE repository_id > 0;"

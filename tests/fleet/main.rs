@@ -25,6 +25,7 @@ mod promises;
 mod residency;
 mod rounds;
 mod sabotage;
+mod storage_limit;
 mod transport;
 
 use clients::Client;
@@ -36,6 +37,7 @@ use promises::{Judge, MAX_UNREPORTED, Promise};
 use rounds::SILENT_FAULTS;
 use std::sync::Mutex;
 use std::time::Duration;
+use storage_limit::Tenant;
 use transport::Endpoints;
 use trued_testkit::secs;
 
@@ -112,6 +114,10 @@ fn nothing_acknowledged_is_lost_whatever_fails() {
     assert!(duration < LONG_RUN || never.is_empty(), "these faults were never injected: {never:?}");
     assert!(faults.count() > 0, "no fault was injected");
     assert!(
+        duration < LONG_RUN || model.counts().contains_key(storage_limit::REFUSED_IN_STORM),
+        "the storage limit refused nothing under faults"
+    );
+    assert!(
         model.counts().contains_key("pushes over SSH") || model.endpoints.ssh_commands.is_empty(),
         "no push over SSH was acknowledged"
     );
@@ -146,18 +152,25 @@ fn run(
         println!("round {} of {round_count}", round + 1);
         let storm = secs(duration.as_secs() / round_count);
         rounds::remove_surplus(&mut clients[0]);
+        // Successive tenants alternate between HTTP and SSH.
+        let number = clients.len() + faults::index(seed / 4 + round, 2);
+        let mut limited_user = Client::new(model, number, &fleet.directory, seed + round);
+        let tenant = Tenant::create(&mut limited_user).expect("create a tenant");
         // The seed's lowest bit selects the route cache.
         let silent = SILENT_FAULTS[faults::index(seed / 2 + round, SILENT_FAULTS.len())];
         rounds::silent_fault(fleet, &mut clients[0], silent);
         tune(fleet, model, QUICK_MAINTENANCE, true);
         tune(fleet, model, QUICK_SCRUBS, true);
         let agenda = Agenda::new(storm);
-        rounds::with_users(model, &mut clients, &agenda, || {
-            rounds::storm(fleet, model, faults, schedule, storm);
-            tune(fleet, model, QUICK_SCRUBS, false);
-            if model.calm.holds() {
-                rounds::calm(model, &agenda, storm / 4);
-            }
+        std::thread::scope(|scope| {
+            rounds::with_users(model, &mut clients, &agenda, || {
+                scope.spawn(move || tenant.run(&mut limited_user));
+                rounds::storm(fleet, model, faults, schedule, storm);
+                tune(fleet, model, QUICK_SCRUBS, false);
+                if model.calm.holds() {
+                    rounds::calm(model, &agenda, storm / 4);
+                }
+            });
         });
         tune(fleet, model, QUICK_MAINTENANCE, false);
         if model.calm.holds() {

@@ -48,7 +48,8 @@ pub struct LfsObject {
     pub content: String,
 }
 
-/// The first segment of all names of one repository, with Git tokens that cover nothing else.
+/// The first segment of all names of a repository, with Git tokens that cover nothing else.
+#[derive(Clone)]
 pub struct Owner {
     pub name: String,
     pub read_token: String,
@@ -93,8 +94,7 @@ pub struct Repository {
 }
 
 impl Repository {
-    pub fn new(id: i64, owner: Owner, initial_refs: RefMap) -> Self {
-        let name = owner.first_repository_name();
+    pub fn new(id: i64, owner: Owner, name: String, initial_refs: RefMap) -> Self {
         let inherited = initial_refs.get(SHARED_REF).map(|value| ChainUpdate {
             old: None,
             new: value.clone(),

@@ -19,7 +19,7 @@ use trued_testkit::rng::TestRng;
 use trued_testkit::secs;
 
 /// Returns `None` if it did not complete, because a request failed or it did not apply.
-type Action = fn(&mut Client, &Repository) -> Option<()>;
+pub type Action = fn(&mut Client, &Repository) -> Option<()>;
 
 pub struct Operation {
     pub name: &'static str,

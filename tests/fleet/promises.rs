@@ -27,6 +27,9 @@ pub enum Promise {
     Converges,
     /// No replica is created where a strict rule forbids it, and no operator can change that.
     StrictRulesHold,
+    /// An owner is refused growth, with the reason, from soon after it exceeds its limit until soon
+    /// after it no longer does. Even under faults, the limit refuses nothing else.
+    StorageLimitsHold,
     /// Reads soon avoid the only replica that fails them.
     GoodReplicaServes,
 }

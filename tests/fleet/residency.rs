@@ -11,13 +11,8 @@ pub const NAME: &str = "eu-stays-in-eu";
 pub const PATH: &str = "goals/eu-stays-in-eu.sql";
 /// A repository keeps its owner, so no copy of it on fs-2 can predate the rule.
 pub const RULE: &str = "\
--- goal:       eu-stays-in-eu
--- summary:    No repository of a European owner is stored on fs-2.
--- kind:       strict-placement
--- subject:    replica
--- repair:     relocate
--- population: replicas
--- reason:     {fileserver} is outside the EU
+-- summary: No repository of a European owner is stored on fs-2.
+-- kind:    strict-placement
 SELECT repository_id, fileserver_id, fileserver
   FROM placements
  WHERE repository LIKE 'eu-%'

@@ -3,8 +3,9 @@
 use super::clients::Client;
 use super::components::{CONTROLLERS, ChaosFleet, WORKERS};
 use super::convergence::{RECOVERY_TIMEOUT, check_recovery};
-use super::operations::{creation, reads, writes};
+use super::operations::{creation, lfs, reads, writes};
 use super::promises::Promise;
+use super::storage_limit::{self, Growth, await_growth};
 use super::{network, new_model, residency, rounds};
 use trued_testkit::{secs, wait_until};
 
@@ -36,6 +37,20 @@ fn each_check_notices_its_broken_promise() {
     client.insist(|client| writes::push(client, repository)).expect("push");
     rounds::audit(&model, std::slice::from_mut(&mut client));
     assert_eq!(newly_broken(), []);
+
+    // The fleet lets an owner grow that the model takes for limited.
+    await_growth(&mut client, repository, Growth::Refused, secs(0));
+    assert_eq!(newly_broken(), [Promise::StorageLimitsHold]);
+
+    // The limit refuses another owner, and does not release it.
+    let for_everybody = storage_limit::GOAL.replace(storage_limit::OWNER_PREFIX, "");
+    assert!(fleet.install_file(storage_limit::PATH, &for_everybody));
+    wait_until("the refusal is noticed", RECOVERY_TIMEOUT, || {
+        lfs::upload(&mut client, repository).map_or(Ok(()), |_| Err("not refused".to_owned()))
+    });
+    assert_eq!(newly_broken(), [Promise::StorageLimitsHold]);
+    await_growth(&mut client, repository, Growth::Accepted, secs(0));
+    assert_eq!(newly_broken(), [Promise::StorageLimitsHold]);
 
     // The fleet forgets an acknowledged push.
     fleet.run_ok(&["repo", "undo", &id, "--yes"]);

@@ -55,12 +55,16 @@ fn responses_conform_to_openapi_schema() {
 const HOSTILE_NAME: &str = "=<!channel> <img src=x onerror=alert(1)>";
 
 /// A goal whose reasons contain markup, terminal escapes, line breaks and a megabyte of text.
-const HOSTILE_GOAL: &str = "-- goal: nasty\n-- summary: Nothing is <b>nasty</b>.\n\
-     -- subject: replica\n\
-     -- repair: verify\n-- population: replicas\n\
-     SELECT p.repository_id, p.fileserver_id, '<script>alert(2)</script>' || char(27) || '[2J' || \
-     char(10)\n|| 'FORGED 1' || char(13) || replace(hex(zeroblob(524288)), '0', 'm') AS reason\n\
-     FROM replicas p JOIN repositories r ON r.id = p.repository_id WHERE r.name LIKE '%channel%'\n";
+const HOSTILE_GOAL: &str = "\
+-- summary: Nothing is <b>nasty</b>.
+-- repair:  verify
+SELECT p.repository_id, p.fileserver_id,
+       '<script>alert(2)</script>' || char(27) || '[2J' || char(10) || 'FORGED 1' || char(13)
+         || replace(hex(zeroblob(524288)), '0', 'm') AS reason
+  FROM replicas p
+  JOIN repositories r ON r.id = p.repository_id
+ WHERE r.name LIKE '%channel%';
+";
 
 /// A program that prints a megabyte, then a forged log line, a script and a terminal escape.
 const NOISY_PROGRAM: &str = "[programs.shout]\n\
@@ -71,11 +75,12 @@ const NOISY_PROGRAM: &str = "[programs.shout]\n\
 const NOISY_REPAIR: &str = "summary = \"Shouts.\"\nsubject = \"key\"\nprogram = \"shout\"\n";
 
 /// The goal for that repair. Its key is also hostile.
-const NOISY_GOAL: &str = "-- goal: loud\n-- summary: Nothing is <b>loud</b>.\n-- subject: key\n\
-    -- repair: shout\n\
-    -- population: repositories\n\
-    SELECT '<img src=x onerror=alert(4)>' || char(27) || '[2J' || char(10) || 'FORGED 0' AS key\n\
-    WHERE 1 > 0\n";
+const NOISY_GOAL: &str = "\
+-- summary: Nothing is <b>loud</b>.
+-- repair:  shout
+SELECT '<img src=x onerror=alert(4)>' || char(27) || '[2J' || char(10) || 'FORGED 0' AS key
+ WHERE 1 > 0;
+";
 
 #[test]
 fn untrusted_text_is_escaped_in_all_outputs() {

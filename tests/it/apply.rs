@@ -4,20 +4,26 @@ use trued_testkit::git::output_text;
 use trued_testkit::goals::{active_revision, write_file};
 use trued_testkit::up::LocalFleet;
 
-const RAISE_GOAL: &str = "-- goal: probe\n-- summary: The site has four replicas.\n\
-     -- subject: repository\n-- repair: set-replication\n-- population: repositories\n--\n\
-     SELECT id AS repository_id, 4 AS desired_replicas\n\
-     FROM repositories\n\
-     WHERE name = 'site' AND replication_factor < 4 AND removed_at IS NULL;\n";
+const RAISE_GOAL: &str = "\
+-- summary: The site has four replicas.
+-- repair:  set-replication
+--
+SELECT id AS repository_id, 4 AS desired_replicas
+  FROM repositories
+ WHERE name = 'site' AND replication_factor < 4 AND removed_at IS NULL;
+";
 
-const REPORT_GOAL: &str = "-- goal: probe\n-- summary: There is no site.\n\
-     -- subject: repository\n--\n\
-     SELECT id AS repository_id FROM repositories WHERE name = 'site';\n";
+const REPORT_GOAL: &str = "\
+-- summary: There is no site.
+--
+SELECT id AS repository_id
+  FROM repositories
+ WHERE name = 'site';
+";
 
 fn rule(kind: &str, condition: &str) -> String {
     format!(
-        "-- goal: probe\n-- summary: A rule.\n-- kind: {kind}\n-- subject: replica\n\
-         -- repair: relocate\n-- population: replicas\n--\n\
+        "-- summary: A rule.\n-- kind: {kind}\n--\n\
          SELECT repository_id, fileserver_id FROM placements WHERE {condition};\n"
     )
 }

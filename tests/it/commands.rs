@@ -132,6 +132,9 @@ const COMMANDS: &[(&str, &str, i32)] = &[
     ("goal explain", "always", 0),
     ("goal evaluate", "always", 3),
     ("goal run", "always", 3),
+    ("sql", "", 0),
+    ("sql", "-f GOAL", 0),
+    ("sql", "GOAL", 2),
     ("goal history", "always", 0),
     ("goal test", "racks-differ", 0),
     ("goal approve", "always --reason x --dry-run", 2),
@@ -179,10 +182,13 @@ const COMMANDS: &[(&str, &str, i32)] = &[
 ];
 
 /// A goal that is unmet while `demo` exists, with a repair that cannot fix it.
-const UNMET_GOAL: &str = "-- goal: always\n-- summary: No repository is named demo.\n\
-     -- subject: key\n\
-     -- repair: nothing\n-- population: repositories\nSELECT name AS key, 'because' AS reason \
-     FROM repositories WHERE name = 'demo'\n";
+const UNMET_GOAL: &str = "\
+-- summary: No repository is named demo.
+-- repair:  nothing
+SELECT name AS key, 'because' AS reason
+  FROM repositories
+ WHERE name = 'demo';
+";
 const PUBLIC_KEY: &str =
     "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIKYSOHp2i2Ey3KqgJJRCu7yNkhJWryk/kn0Hhj5og/xa";
 /// The failing repair.
@@ -269,10 +275,8 @@ fn every_command_has_documented_json_and_exit_code() {
     let repairs = up.data().join("repairs");
     // Add a goal with a tripped circuit breaker and a slow repair.
     let slow = FAILING_REPAIR.replace("\"fail\"", "\"slow\"");
-    let flood = UNMET_GOAL
-        .replace("always", "flood")
-        .replace("nothing\n", "slow\n-- breaker: 0\n")
-        .replace("name AS", "'f' AS");
+    let flood =
+        UNMET_GOAL.replace("nothing\n", "slow\n-- breaker: 0\n").replace("name AS", "'f' AS");
     let files = [
         ("repairs/nothing.toml", FAILING_REPAIR),
         ("repairs/slow.toml", slow.as_str()),
@@ -503,11 +507,8 @@ fn assert_other_formats_and_exit_codes(up: &LocalFleet) {
             .code(),
         Some(5)
     );
-    std::fs::write(
-        up.data().join("goals/broken.sql"),
-        UNMET_GOAL.replace("always", "broken").replace("SELECT", "SELEC"),
-    )
-    .expect("written");
+    std::fs::write(up.data().join("goals/broken.sql"), UNMET_GOAL.replace("SELECT", "SELEC"))
+        .expect("written");
     wait_until("the invalid goal is reported", secs(30), || {
         let output = up.run(&["status"]);
         let text = output_text(&output);

@@ -13,15 +13,23 @@ const NAMES: [&str; 3] = ["keep/a", "keep/b", "keep/c"];
 const REMOVE_REPAIR: &str =
     "summary = \"Removes a repository.\"\nsubject = \"repository\"\nprogram = \"remove\"\n";
 
-const EXPIRE_GOAL: &str = "-- goal: tmp-expires\n-- summary: No temporary repository exists.\n\
-     -- subject: repository\n-- repair: remove\n-- population: repositories\n--\n\
-     SELECT id AS repository_id FROM repositories \
-     WHERE name LIKE 'tmp/%' AND removed_at IS NULL;\n";
+const EXPIRE_GOAL: &str = "\
+-- summary: No temporary repository exists.
+-- repair:  remove
+--
+SELECT id AS repository_id
+  FROM repositories
+ WHERE name LIKE 'tmp/%' AND removed_at IS NULL;
+";
 
-pub const LOWER_GOAL: &str = "-- goal: two-suffice\n-- summary: No factor is above 2.\n\
-     -- subject: repository\n-- repair: set-replication\n-- population: repositories\n--\n\
-     SELECT id AS repository_id, 2 AS desired_replicas FROM repositories \
-     WHERE replication_factor > 2 AND removed_at IS NULL;\n";
+pub const LOWER_GOAL: &str = "\
+-- summary: No factor is above 2.
+-- repair:  set-replication
+--
+SELECT id AS repository_id, 2 AS desired_replicas
+  FROM repositories
+ WHERE replication_factor > 2 AND removed_at IS NULL;
+";
 
 /// Runs the command that `status` suggests.
 fn apply_saved(up: &LocalFleet, flags: &[&str]) -> Output {

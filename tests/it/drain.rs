@@ -214,16 +214,11 @@ fn renamed_goals_drain_and_rereplicate_through_triggers_alone() {
     let mut fleet = TestFleet::start(directory.path(), &engine.url, 4, settings);
     let mut files = Vec::new();
     for (number, (file, text)) in trued_goals::builtin::FILES.iter().enumerate() {
-        let name = file.trim_end_matches(".sql");
-        let renamed = format!("goal-{number}");
-        files.push((format!("goals/{renamed}.sql"), text.replace(name, &renamed)));
-        let disabled = format!(
-            "-- goal: {name}\n-- summary: Disabled.\n-- subject: key\n--\n\
-             SELECT name AS key FROM racks WHERE id < 0;\n"
-        );
+        files.push((format!("goals/goal-{number}.sql"), *text));
+        let disabled = "SELECT name AS key FROM racks WHERE id < 0;\n";
         files.push((format!("goals/{file}"), disabled));
     }
-    let files: Vec<_> = files.iter().map(|(path, text)| (path.as_str(), text.as_str())).collect();
+    let files: Vec<_> = files.iter().map(|(path, text)| (path.as_str(), *text)).collect();
     fleet.apply(&files);
     fleet.start_worker();
     let source = small(directory.path(), "thing", 2);

@@ -24,14 +24,11 @@ const MANY_OBJECTS: usize = 20_000;
 
 /// No shipped goal repacks a replica because of one small commit.
 const REPACK_GOAL: &str = "\
--- goal:       repacked-once
--- summary:    Every replica has been repacked.
--- subject:    replica
--- repair:     repack
--- triggers:   repair-finished
--- population: replicas
--- breaker:    none
--- health:     routine
+-- summary:  Every replica has been repacked.
+-- repair:   repack
+-- triggers: repair-finished
+-- breaker:  none
+-- severity: routine
 SELECT repository_id, fileserver_id, 30 AS priority, bytes, 'never repacked' AS reason
   FROM replica_details
  WHERE repacked_at IS NULL AND in_sync AND state = 'live' AND online;

@@ -6,7 +6,7 @@ use trued_testkit::process::trued;
 use trued_testkit::up::LocalFleet;
 use trued_testkit::{secs, wait_until};
 
-const LOW_SEVERITY_GOAL: &str = "-- goal: probe\n-- summary: Nothing is wrong.\n-- subject: key\n\
+const LOW_SEVERITY_GOAL: &str = "-- summary: Nothing is wrong.\n\
      -- severity: low\n--\n\
      SELECT 'a' AS key, 'r' AS reason WHERE 1 > 0 UNION ALL SELECT 'b', 'r' WHERE 1 > 0\n";
 
@@ -30,7 +30,7 @@ fn goal_check_fails_on_missing_table() {
             .expect("runs");
         let printed = String::from_utf8_lossy(&check.stderr).into_owned();
         assert_eq!(check.status.code(), Some(1), "{printed}");
-        assert!(printed.contains("probe.sql:6:39: ") && printed.contains("nowhere"), "{printed}");
+        assert!(printed.contains("probe.sql:4:39: ") && printed.contains("nowhere"), "{printed}");
         assert!(printed.contains("(42P01)"), "{printed}");
     }
 }
@@ -41,16 +41,16 @@ fn goal_check_uses_current_engines_files() {
     let directory = tempfile::tempdir().expect("create directory");
     let goals = directory.path().join("goals");
     std::fs::create_dir(&goals).expect("made");
-    let write = |name: &str, file: &str, condition: &str| {
+    let write = |file: &str, condition: &str| {
         let text = format!(
-            "-- goal: {name}\n-- summary: No rack has this name.\n-- subject: key\n--\n\
+            "-- summary: No rack has this name.\n--\n\
              SELECT name AS key FROM racks WHERE {condition}\n"
         );
         std::fs::write(goals.join(file), text).expect("written");
     };
-    write("common", "common.sql", "name = 'a'");
-    write("other", "other.sqlite.sql", "name GLOB 'a*'");
-    write("other", "other.postgres.sql", "name = 'a'::text");
+    write("common.sql", "name = 'a'");
+    write("other.sqlite.sql", "name GLOB 'a*'");
+    write("other.postgres.sql", "name = 'a'::text");
     let mut engines = vec![("sqlite", "postgres", TestDatabase::sqlite(directory.path()))];
     engines.extend(
         postgres_server()
@@ -152,9 +152,10 @@ fn goal_test_prints_diff_for_failing_case() {
     let directory = tempfile::tempdir().expect("create directory");
     std::fs::create_dir(directory.path().join("tests")).expect("made");
     let file = directory.path().join("few.sql");
-    let goal = "-- goal: few\n-- summary: Every replication factor is at least 4.\n\
-         -- subject: repository\n--\nSELECT id AS repository_id FROM repositories \
-         WHERE replication_factor < 4\n";
+    let goal = r"
+        SELECT id AS repository_id
+          FROM repositories
+         WHERE replication_factor < 4;";
     std::fs::write(&file, goal).expect("written");
     let run = || {
         let output = trued().args(["goal", "test"]).arg(&file).output().expect("runs");
@@ -185,4 +186,24 @@ fn goal_test_prints_diff_for_failing_case() {
     let (code, printed) = run();
     assert!(code == Some(1) && printed.contains("- q (expected"), "{printed}");
     assert!(printed.ends_with(&format!(" failed: see {}\n", fixture.display())), "{printed}");
+}
+
+#[test]
+fn sql_prints_rows_safely_and_reports_truncation() {
+    let up = LocalFleet::quiet(&[]);
+    let query = "-- param: size = 1KiB
+        SELECT :size AS a, NULL AS a, char(27) || ',' || name AS b
+          FROM fileservers
+         ORDER BY name";
+    let table = up.run_ok(&["sql", "--", query]);
+    let cells: Vec<_> = table.split_whitespace().take(6).collect();
+    assert_eq!(cells, ["a", "a", "b", "1024", "NULL", "\\u001b,fs-1"]);
+
+    let file = up.directory.path().join("query");
+    std::fs::write(&file, query).expect("written");
+    let mut command = trued_testkit::process::trued();
+    command.args(["sql", "-", "--limit", "1", "-ocsv", "--url", &up.url()]);
+    let csv = command.stdin(std::fs::File::open(file).expect("open")).output().expect("run trued");
+    assert_eq!(String::from_utf8_lossy(&csv.stdout), "a,a,b\n1024,,\"\\u001b,fs-1\"\n");
+    assert!(String::from_utf8_lossy(&csv.stderr).starts_with("truncated after 1 row"), "{csv:?}");
 }

@@ -8,73 +8,74 @@ use trued_testkit::{scaled_timeout, secs, wait_until};
 /// Invalid goals: label, content, expected error location and SQLSTATE.
 const INVALID_GOALS: [(&str, &str, &str, &str); 11] = [
     ("empty", "", "probe.sql:1:1: ", "42601"),
-    ("half", "-- goal: probe\n-- summary: Some", "probe.sql:2:17: ", "42601"),
-    ("half a line of the header", "-- goal: probe\n-- summ", "probe.sql:2:8: ", "42601"),
+    ("half", "-- summary: Some", "probe.sql:1:17: ", "42601"),
+    ("half a line of the header", "-- summ", "probe.sql:1:8: ", "42601"),
     (
         "syntax",
-        "-- goal: probe\n-- summary: Nothing.\n-- subject: repository\n--\nSELEC id \
-         FROM repositories\n",
-        "probe.sql:5:1: ",
+        "-- summary: Nothing.\n--\nSELEC id FROM repositories\n",
+        "probe.sql:3:1: ",
         "42601",
     ),
     (
         "column",
-        "-- goal: probe\n-- summary: Nothing.\n-- subject: repository\n--\n\
+        "-- summary: Nothing.\n--\n\
          SELECT r.repo_idd AS repository_id\n  FROM replicas r\n",
-        "probe.sql:5:",
+        "probe.sql:3:",
         "42703",
     ),
     (
         "table",
-        "-- goal: probe\n-- summary: Nothing.\n-- subject: repository\n--\n\
+        "-- summary: Nothing.\n--\n\
          SELECT id AS repository_id FROM repositoris\n",
-        "probe.sql:5:",
+        "probe.sql:3:",
         "42P01",
     ),
-    (
-        "delete",
-        "-- goal: probe\n-- summary: Nothing.\n-- subject: repository\n--\nDELETE FROM replicas\n",
-        "probe.sql:5:1: ",
-        "25006",
-    ),
+    ("delete", "-- summary: Nothing.\n--\nDELETE FROM replicas\n", "probe.sql:3:1: ", "25006"),
     (
         "two",
-        "-- goal: probe\n-- summary: Nothing.\n-- subject: repository\n--\n\
+        "-- summary: Nothing.\n--\n\
          SELECT id AS repository_id FROM repositories; DELETE FROM replicas\n",
-        "probe.sql:5:47: ",
+        "probe.sql:3:47: ",
         "42601",
     ),
     (
         "no condition",
-        "-- goal: probe\n-- summary: Nothing.\n-- subject: repository\n-- repair: re-replicate\n\
-         --\n\
+        "-- summary: Nothing.\n-- repair: re-replicate\n--\n\
          SELECT id AS repository_id FROM repositories\n",
-        "probe.sql:6:1: the query has no condition",
+        "probe.sql:4:1: the query has no condition",
         "F0000",
     ),
     (
         "sleep",
-        "-- goal: probe\n-- summary: Nothing.\n-- subject: repository\n--\n\
+        "-- summary: Nothing.\n--\n\
          SELECT id AS repository_id FROM repositories WHERE pg_sleep(9) IS NULL\n",
-        "probe.sql:5:52: ",
+        "probe.sql:3:52: ",
         "42501",
     ),
     (
         "now",
-        "-- goal: probe\n-- summary: Nothing.\n-- subject: repository\n--\n\
+        "-- summary: Nothing.\n--\n\
          SELECT id AS repository_id FROM repositories WHERE created_at > now()\n",
-        "probe.sql:5:65: ",
+        "probe.sql:3:65: ",
         "42501",
     ),
 ];
 
-const VALID_GOAL: &str = "-- goal: probe\n-- summary: No repository is called forbidden.\n\
-     -- subject: repository\n--\n\
-     SELECT id AS repository_id FROM repositories WHERE name = 'forbidden'\n";
-const ENDLESS_GOAL: &str = "-- goal: probe\n-- summary: Endless.\n-- subject: repository\n\
-     -- timeout: 2s\n--\n\
-     WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT i AS repository_id \
-     FROM n WHERE i < 0\n";
+const VALID_GOAL: &str = "\
+-- summary: No repository is called forbidden.
+SELECT id AS repository_id
+  FROM repositories
+ WHERE name = 'forbidden';
+";
+const ENDLESS_GOAL: &str = "\
+-- summary: Endless.
+-- timeout: 1s
+--
+WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n)
+SELECT i AS repository_id
+  FROM n
+ WHERE i < 0;
+";
 
 #[test]
 fn invalid_edit_keeps_previous_version_and_reports_location() {
@@ -104,10 +105,10 @@ fn invalid_edit_keeps_previous_version_and_reports_location() {
         assert!(is_reported(&printed), "{name}: {printed}");
     }
     std::fs::write(&file, ENDLESS_GOAL).expect("written");
-    let timeout = "probe.sql:6:1: timed out after 2s (57014); ";
+    let timeout = "probe.sql:4:1: timed out after 1s (57014); ";
     wait_for_refusal(&up, |refusal| refusal.contains(timeout));
     let status = String::from_utf8(up.run(&["status"]).stdout).expect("text");
-    assert!(status.contains("GOAL_INVALID") && status.contains("probe.sql:6:1"), "{status}");
+    assert!(status.contains("GOAL_INVALID") && status.contains("probe.sql:4:1"), "{status}");
     assert_eq!(up.run(&["goal", "evaluate", "probe"]).status.code(), Some(7));
     up.run_ok(&["goal", "run", "probe"]);
     assert_eq!(active_revision(&up.url()), revision);
@@ -210,7 +211,7 @@ fn goal_that_times_out_does_not_delay_others() {
         goal["state"] == "unknown"
             && goal["error"]
                 .as_str()
-                .is_some_and(|error| error.contains("2s") || error.contains("timeout"))
+                .is_some_and(|error| error.contains("1s") || error.contains("timeout"))
     });
     let first = evaluation_times(&up);
     wait_until("the other goals are evaluated again", secs(20), || {

@@ -9,8 +9,13 @@ const SERVICE: &str =
     r#"exec 2>&1; export JOURNAL_STREAM="$(stat -Lc %d:%i /dev/stderr)"; exec "$@""#;
 const PROGRAM: &str = "[programs.fail]\ncommand = ['/usr/bin/false']\nharmless = true\n";
 const REPAIR: &str = "summary = 'Fail.'\nsubject = 'key'\nprogram = 'fail'\n";
-const GOAL: &str = "-- goal: never\n-- summary: Never.\n-- subject: key\n-- repair: fail\n--\n\
-     SELECT name AS key FROM fileservers WHERE name = 'fs-1';\n";
+const GOAL: &str = "\
+-- summary: Never.
+-- repair:  fail
+SELECT name AS key
+  FROM fileservers
+ WHERE name = 'fs-1';
+";
 
 #[test]
 fn new_fleet_is_healthy_and_quiet_and_a_failed_repair_is_a_warning() {

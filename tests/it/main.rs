@@ -78,6 +78,7 @@ mod sighup;
 mod small_pushes;
 mod soak;
 mod ssh;
+mod storage_limits;
 mod takeover;
 mod tls;
 mod traces;

@@ -2,6 +2,7 @@
 //! `goal check` without warnings, do what `trued plan` predicted, and then cause no more repairs.
 
 mod cookbook;
+mod relational;
 mod zones;
 
 use serde_json::Value;
@@ -13,6 +14,7 @@ use trued_testkit::engine::TestDatabase;
 use trued_testkit::fleet::TestFleet;
 use trued_testkit::goals::builtin;
 use trued_testkit::plans::{self, LiveReplicas};
+use trued_testkit::recipes::{Recipe, recipe};
 use trued_testkit::source::heavy;
 use trued_testkit::up::ReplicaInfo;
 use trued_testkit::{secs, wait_until_with_diagnostics};
@@ -32,31 +34,22 @@ fn arguments(line: &str) -> Vec<&str> {
     parts.next().unwrap().split_whitespace().chain(parts.next()).collect()
 }
 
-/// Returns the goal in a section.
-fn recipe(heading: &str) -> &'static str {
-    blocks(heading, "sql")[0]
-}
-
-fn goal_name(text: &str) -> &str {
-    text.lines().next().unwrap().strip_prefix("-- goal:").unwrap().trim()
-}
-
 /// Applies a section's diff to a goal.
-fn edited(text: &str, heading: &str) -> String {
+fn edited(goal: &Recipe, heading: &str) -> Recipe {
     let side = |sign| {
         let lines = blocks(heading, "diff")[0].split_inclusive('\n');
         lines.filter_map(|line| line.strip_prefix(sign)).collect::<String>()
     };
-    assert_eq!(text.matches(&side('-')).count(), 1, "the diff of {heading} does not apply");
-    text.replace(&side('-'), &side('+'))
+    assert_eq!(goal.text.matches(&side('-')).count(), 1, "the diff of {heading} does not apply");
+    goal.replace(&side('-'), &side('+'))
 }
 
 /// The long timeouts keep a busy machine from looking like a failed fileserver. A killed agent
 /// refuses connections, so it is still noticed at once.
-const SETTINGS: &str = "[goals]\npoll_interval = \"1s\"\n\
-     [heartbeat]\ninterval = \"1s\"\ntimeout = \"30s\"\n\
+const SETTINGS: &str = "[heartbeat]\ninterval = \"1s\"\ntimeout = \"30s\"\n\
      [router]\nanonymous_reads = true\nanonymous_writes = true\n\
-     per_try_timeout = \"30s\"\ndeadline = \"60s\"\n";
+     per_try_timeout = \"30s\"\ndeadline = \"60s\"\n\
+     [goals]\npoll_interval = \"1s\"\n";
 
 /// Uses PostgreSQL if there is a server, and otherwise SQLite.
 fn preferred_database(directory: &Path, name: &str) -> TestDatabase {
@@ -84,7 +77,7 @@ impl PolicyFleet {
         test
     }
 
-    /// Starts a controller and a worker. `sections` are added to their configuration.
+    /// Starts a controller and a worker. `sections` continue their configuration after `[goals]`.
     fn without_fileservers(directory: &Path, url: &str, sections: &str) -> Self {
         let mut fleet = TestFleet::start(directory, url, 0, &format!("{SETTINGS}{sections}"));
         fleet.start_worker();
@@ -149,8 +142,9 @@ impl PolicyFleet {
     }
 
     /// Checks a goal, and returns the plan for applying it.
-    fn plan(&self, text: &str) -> Value {
-        let draft = self.fleet.directory.join(format!("{}.sql", goal_name(text)));
+    fn plan(&self, goal: &Recipe) -> Value {
+        let Recipe { name, text, .. } = goal;
+        let draft = self.fleet.directory.join(format!("{name}.sql"));
         std::fs::write(&draft, text).unwrap();
         let check = self.fleet.run(&["goal", "check", draft.to_str().unwrap()]);
         let warnings = String::from_utf8_lossy(&check.stderr);
@@ -159,26 +153,25 @@ impl PolicyFleet {
     }
 
     /// Applies a goal and waits until the controller has evaluated it.
-    fn install(&self, text: &str) {
-        let name = goal_name(text);
-        self.fleet.apply(&[(&format!("goals/{name}.sql"), text)]);
-        self.evaluate(&[name.to_owned()]);
+    fn install(&self, goal: &Recipe) {
+        self.fleet.apply(&[(&goal.path(), &goal.text)]);
+        self.evaluate(std::slice::from_ref(&goal.name));
     }
 
     /// Applies a goal, waits until the fleet has converged, and compares the live replicas with the
     /// plan, which it returns.
-    fn enforce_with_deletions(&self, text: &str) -> Value {
+    fn enforce_with_deletions(&self, goal: &Recipe) -> Value {
         let before = self.live_replicas();
-        let plan = self.plan(text);
-        self.install(text);
+        let plan = self.plan(goal);
+        self.install(goal);
         self.converge();
         plans::assert_predicted(&plan, &before, &self.live_replicas());
         plan
     }
 
     /// Like [`Self::enforce_with_deletions`], for a goal that must delete nothing.
-    fn enforce(&self, text: &str) -> Value {
-        let plan = self.enforce_with_deletions(text);
+    fn enforce(&self, goal: &Recipe) -> Value {
+        let plan = self.enforce_with_deletions(goal);
         assert_eq!(plans::subjects(&plan, "deleted"), 0, "{plan:#}");
         assert!(plan["review"]["confirmation"].is_null(), "{plan:#}");
         plan
@@ -248,7 +241,7 @@ impl PolicyFleet {
 
     /// Runs one example of an impossible policy. `trued why` must print the documented text, and no
     /// attempt may start. The plan for the equivalent `goal` must list every finding as blocked.
-    fn assert_impossible(&self, example: usize, goal: &str) {
+    fn assert_impossible(&self, example: usize, goal: &Recipe) {
         let plan = self.plan(goal);
         for name in ["created", "moved", "removed", "raised"] {
             assert_eq!(plans::figure(&plan, name), 0, "{name}: {plan:#}");
@@ -260,7 +253,7 @@ impl PolicyFleet {
         self.wait_until(documented, || self.fleet.run_ok(&arguments(why)).contains(documented));
         assert!(!self.evaluate(&[]));
         let open = self.query("SELECT goal FROM findings");
-        let blocked = open.iter().filter(|name| *name == goal_name(goal)).count();
+        let blocked = open.iter().filter(|name| **name == goal.name).count();
         assert_eq!(plans::subjects(&plan, "blocked"), blocked as u64, "{plan:#}");
         assert_eq!(self.attempts(), attempts);
     }
@@ -289,7 +282,7 @@ impl PolicyFleet {
     fn rebalanced_into(&self, rack: &str) -> bool {
         let racks = self.query(
             r"SELECT rack
-                FROM fileserver_usage
+                FROM fileserver_status
                WHERE fileserver_id IN (
                        SELECT destination_id
                          FROM attempts
@@ -313,21 +306,21 @@ fn replication_and_scrub_recipes_converge() {
 
     // Two days is overdue for the recipe, but not for the built-in goal.
     test.query("UPDATE replicas SET scrubbed_at = state_since - 2 * 86400000");
-    test.enforce(recipe("Scrub production"));
+    test.enforce(&recipe("prod-scrubbed"));
     assert_eq!(test.scrubs(), ["prod/api"; 3]);
     test.run_commands("Select repositories by label");
-    test.enforce(&edited(recipe("Scrub production"), "Select repositories by label"));
+    test.enforce(&edited(&recipe("prod-scrubbed"), "Select repositories by label"));
     let scrubs = [["prod/api"; 3], ["team/site"; 3]].concat();
     assert_eq!(test.scrubs(), scrubs);
 
-    let plan = test.enforce(&recipe("Keep four replicas of large").replace("1GiB", "400KiB"));
+    let plan = test.enforce(&recipe("large-have-four").replace("1GiB", "400KiB"));
     assert_eq!(plans::figure(&plan, "raised"), 1);
     assert_eq!(test.replication(), ["prod/api 3 3", "team/site 3 3", "large 4 4"]);
 
     test.run_commands("Keep four replicas of everything");
     test.fleet.run_ok(&["repo", "create", "new"]);
-    let everything = recipe("Keep four replicas of everything");
-    assert_eq!(plans::figure(&test.enforce(everything), "raised"), 2);
+    let everything = recipe("all-have-four");
+    assert_eq!(plans::figure(&test.enforce(&everything), "raised"), 2);
     let all_four = ["prod/api 4 4", "team/site 4 4", "large 4 4", "new 4 4"];
     assert_eq!(test.replication(), all_four);
     // An attempt with an outdated plan ends as stale and changes nothing, so it is not a raise.
@@ -342,7 +335,7 @@ fn replication_and_scrub_recipes_converge() {
     assert_eq!(raised, once_each, "the new repository should not need the goal");
 
     let opposite =
-        everything.replace("all-have-four", "three-suffice").replace("factor = 4", "factor = 3");
+        Recipe { name: "three-suffice".into(), ..everything.replace("factor = 4", "factor = 3") };
     let plan = test.plan(&opposite.replace("< :factor", "> :factor"));
     let conflicts = plan["simulation"]["conflicts"].to_string();
     assert!(conflicts.contains("all-have-four") && conflicts.contains("three-suffice"), "{plan:#}");
@@ -351,7 +344,7 @@ fn replication_and_scrub_recipes_converge() {
     assert_eq!(test.replication(), all_four);
     assert_eq!(test.scrubs(), scrubs);
     // The other test runs on SQLite, so load its placement rule on this engine too.
-    test.install(recipe("Keep archives"));
+    test.install(&recipe("archive-on-hdd"));
 }
 
 #[test]
@@ -362,7 +355,8 @@ fn placement_recipes_converge() {
     test.import(1 << 20, &["a", "b", "c", "d", "e", "f"]);
     test.import(100, &["archive/2019"]);
 
-    let shipped = builtin("goals/disks-balance.sql");
+    let path = "goals/disks-balance.sql";
+    let shipped = Recipe { name: "disks-balance".into(), text: builtin(path), page: path.into() };
     test.enforce(&edited(&shipped, "Never rebalance"));
     test.fleet.add_agent_in(4, 5, "16MiB".to_owned());
     test.fleet.add_agent_in(5, 3, "16MiB".to_owned());
@@ -372,17 +366,17 @@ fn placement_recipes_converge() {
 
     // fs-5 is still empty, so the existing archive has to move.
     test.run_commands("Keep archives");
-    assert!(plans::figure(&test.enforce(recipe("Keep archives")), "moved") > 0);
+    assert!(plans::figure(&test.enforce(&recipe("archive-on-hdd")), "moved") > 0);
     test.fleet.run_ok(&["repo", "create", "archive/new"]);
     test.converge();
     let archives = r"SELECT fileserver
             FROM replica_details
-            JOIN fileserver_usage USING (fileserver_id)
-           WHERE repository LIKE 'archive/%'
+            JOIN fileserver_status USING (fileserver_id)
+           WHERE owner = 'archive'
            ORDER BY repository_id, fileserver";
     assert_eq!(test.query(archives), ["fs-3", "fs-4", "fs-5"].repeat(2));
 
-    test.assert_impossible(0, &recipe("Keep archives").replace("disk = hdd", "disk = tape"));
+    test.assert_impossible(0, &recipe("archive-on-hdd").replace("disk = hdd", "disk = tape"));
 
     // Only the edit kept rebalancing away from that disk.
     assert!(!test.rebalanced_into("rack-3"));

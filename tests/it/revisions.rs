@@ -16,9 +16,9 @@ const SETTINGS: &str = "[goals]\nschedule = \"0 0 0 1 1 *\"\npoll_interval = \"1
                         [worker]\nlease = \"6s\"\n";
 
 /// Returns a goal with `count` findings, so that a result identifies the text that produced it.
-fn probe(name: &str, count: u64) -> String {
+fn probe(count: u64) -> String {
     format!(
-        "-- goal: {name}\n-- summary: Nothing is counted.\n-- subject: key\n\
+        "-- summary: Nothing is counted.\n\
          -- schedule: * * * * * *\n--\n\
          WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < {count})\n\
          SELECT CAST(i AS TEXT) AS key FROM n WHERE i > 0;\n"
@@ -27,8 +27,8 @@ fn probe(name: &str, count: u64) -> String {
 
 /// Tries to change two goals in one revision. Returns whether the controller reported success.
 fn apply_probes(url: &str, base: i64, count: u64) -> bool {
-    let [left, right] = ["left", "right"].map(|name| probe(name, count));
-    let files = [("goals/left.sql", left.as_str()), ("goals/right.sql", right.as_str())];
+    let goal = probe(count);
+    let files = [("goals/left.sql", goal.as_str()), ("goals/right.sql", goal.as_str())];
     request_edit(url, base, &files, None).is_some_and(|response| response.status < 300)
 }
 
@@ -148,14 +148,14 @@ fn one_revision_is_in_force_despite_crashes_races_and_invalid_files() {
 
     let revision = active_revision(&urls[0]);
     let drafts = directory.path().join("drafts");
-    write_file(&drafts, "goals/left.sql", &probe("left", 9));
-    write_file(&drafts, "goals/right.sql", &probe("right", 9).replace("i > 0", "j > 0"));
+    write_file(&drafts, "goals/left.sql", &probe(9));
+    write_file(&drafts, "goals/right.sql", &probe(9).replace("i > 0", "j > 0"));
     write_file(&drafts, "repairs/trim.toml", "half");
     let drafts = drafts.to_str().unwrap();
     let refused = fleet.run(&["apply", drafts, "--yes", "--reason", "a test"]);
     let printed = trued_testkit::git::output_text(&refused);
     assert_eq!(refused.status.code(), Some(1), "{printed}");
-    assert!(printed.contains("right.sql:7:") && printed.contains("trim.toml:1"), "{printed}");
+    assert!(printed.contains("right.sql:5:") && printed.contains("trim.toml:1"), "{printed}");
     assert_in_force(&urls, revision, count);
 }
 
@@ -188,7 +188,7 @@ fn worker_runs_only_programs_from_its_own_configuration() {
         let repair = format!("summary = 'Runs a program.'\nsubject = 'key'\n{line}\n");
         files.insert(format!("repairs/{name}.toml"), repair);
         let goal = format!(
-            "-- goal: {name}\n-- summary: Never met.\n-- subject: key\n-- repair: {name}\n\
+            "-- summary: Never met.\n-- repair: {name}\n\
              -- breaker: none\n--\nSELECT '{name}' AS key FROM clock WHERE now > 0;\n"
         );
         files.insert(format!("goals/{name}.sql"), goal);

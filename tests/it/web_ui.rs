@@ -4,6 +4,7 @@
 //! Screenshots are saved in `target/pages/`. Skipped if chromium or chromedriver is missing;
 //! `script/test --all` installs them when it can.
 
+mod editor;
 mod overview;
 
 use serde_json::{Value, json};
@@ -51,11 +52,16 @@ const RESULT_PAGES: [(&str, &str, &str, &str); 4] = [
 
 /// A goal whose output contains script injection, terminal escapes, line breaks and a very long
 /// value.
-const HOSTILE_GOAL: &str = "-- goal: markup\n\
-     -- summary: Nothing is <b onclick=alert(1)>bold</b>.\n-- subject: replica\n\
-     -- repair: verify\n--\nSELECT repository_id, fileserver_id, '<img src=x \
-     onerror=alert(1)><script>alert(2)</script>' || char(27) || '[31m' || char(10) || 'x' AS \
-     reason,\nhex(zeroblob(2000)) AS long FROM replicas WHERE state = 'live'\n";
+const HOSTILE_GOAL: &str = "\
+-- summary: Nothing is <b onclick=alert(1)>bold</b>.
+-- repair:  verify
+SELECT repository_id, fileserver_id,
+       '<img src=x onerror=alert(1)><script>alert(2)</script>' || char(27) || '[31m' || char(10)
+         || 'x' AS reason,
+       hex(zeroblob(2000)) AS long
+  FROM replicas
+ WHERE state = 'live'
+";
 
 fn url(up: &LocalFleet) -> String {
     let file = std::fs::read_to_string(up.data().join("up.json")).expect("read up.json");

@@ -110,6 +110,21 @@ impl Browser {
         self.request("/execute/sync", Some(&script_request(script)))
     }
 
+    /// Types into the focused element. Control (U+E009) stays down until the last key.
+    pub fn press(&self, keys: &str) {
+        const CONTROL: char = '\u{e009}';
+        let mut actions = Vec::new();
+        for key in keys.chars() {
+            actions.push(json!({ "type": "keyDown", "value": key }));
+            if key != CONTROL {
+                actions.push(json!({ "type": "keyUp", "value": key }));
+            }
+        }
+        actions.push(json!({ "type": "keyUp", "value": CONTROL }));
+        let keyboard = json!({ "type": "key", "id": "keyboard", "actions": actions });
+        self.request("/actions", Some(&json!({ "actions": [keyboard] })));
+    }
+
     /// Sets the viewport width in pixels and the colour scheme.
     pub fn set_viewport(&self, width: u32, dark: bool) {
         let screen =

@@ -24,6 +24,7 @@ pub mod port;
 pub mod postgres;
 pub mod process;
 pub mod proxy;
+pub mod recipes;
 pub mod redis;
 pub mod rng;
 pub mod s3;

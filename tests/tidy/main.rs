@@ -133,7 +133,10 @@ fn tables_are_documented() {
     let tables: Vec<_> =
         files.iter().flat_map(|file| words_after(&file.text, "\nCREATE TABLE ")).collect();
     assert!(tables.len() > 10, "the schema was not parsed");
-    let undocumented = tables.into_iter().filter(|table| !page.contains(&format!("`{table}`")));
+    // A published table has a description, which `trued sql` lists.
+    let published = read("src/base/model/published.rs");
+    let private = tables.into_iter().filter(|table| !published.contains(&format!("(\"{table}\",")));
+    let undocumented = private.filter(|table| !page.contains(&format!("`{table}`")));
     assert_none(undocumented.map(str::to_owned));
 }
 

@@ -1,4 +1,4 @@
-//! Tests the goal headers that change how a query runs: `batch`, `reason`, `scope` and `kind`.
+//! Tests the goal headers that change how a query runs: `batch` and `kind`.
 
 use crate::synthetic_fleet::SyntheticFleet;
 use std::collections::BTreeSet;
@@ -11,7 +11,7 @@ use trued_goals::{Goal, builtin};
 use trued_model::finding::{Subject, Violation};
 use trued_model::id::{FileserverId, RepositoryId};
 
-async fn create_fleet(db: &Database) -> GoalEvaluator {
+pub(super) async fn create_fleet(db: &Database) -> GoalEvaluator {
     let fleet = SyntheticFleet {
         repositories: 30,
         fileservers: 6,
@@ -25,12 +25,12 @@ async fn create_fleet(db: &Database) -> GoalEvaluator {
     GoalEvaluator::new(db.url()).unwrap()
 }
 
-async fn write(db: &Database, text: &'static str) {
+pub(super) async fn write(db: &Database, text: &'static str) {
     trued_db::testing::query(db, text).execute().await.unwrap();
 }
 
-fn goal(source: &GoalEvaluator, rest: &str) -> Goal {
-    let text = format!("-- goal: x\n-- summary: X.\n{rest}\n");
+pub(super) fn goal(source: &GoalEvaluator, rest: &str) -> Goal {
+    let text = format!("-- summary: X.\n{rest}\n");
     Goal::parse(Path::new("x.sql"), &text, source.engine()).unwrap()
 }
 
@@ -38,11 +38,11 @@ fn goal(source: &GoalEvaluator, rest: &str) -> Goal {
 fn edited(source: &GoalEvaluator, name: &str, from: &str, to: &str) -> Goal {
     let (_, text) = builtin::FILES.iter().find(|(file, _)| *file == format!("{name}.sql")).unwrap();
     assert!(text.contains(from));
-    let text = text.replace(from, to).replacen(name, "copy", 1);
+    let text = text.replace(from, to);
     Goal::parse(Path::new("copy.sql"), &text, source.engine()).unwrap()
 }
 
-async fn rows(source: &GoalEvaluator, goal: &Goal) -> Vec<Violation> {
+pub(super) async fn rows(source: &GoalEvaluator, goal: &Goal) -> Vec<Violation> {
     source.check(goal).await.unwrap();
     source.collect(goal, 1_000).await.unwrap().0
 }
@@ -53,9 +53,10 @@ async fn batch_limits_the_evaluation_but_not_the_recheck() {
         let source = create_fleet(scratch.database()).await;
         let goal = goal(
             &source,
-            "-- subject: repository\n-- batch: 2 order by repository_id desc\n\
-             -- reason: {repository_id} of {name}\n\
-             SELECT id AS repository_id, :goal AS name FROM repositories WHERE id > 10",
+            r"-- batch: 2 order by repository_id desc
+              SELECT id AS repository_id, CAST(id AS TEXT) || ' of ' || :goal AS reason
+                FROM repositories
+               WHERE id > 10",
         );
         let reasons: Vec<_> =
             rows(&source, &goal).await.into_iter().map(|row| row.reason).collect();
@@ -71,15 +72,13 @@ async fn batch_limits_the_evaluation_but_not_the_recheck() {
 async fn header_must_name_columns_of_the_query() {
     for scratch in scratch_databases().await {
         let source = GoalEvaluator::new(scratch.url()).unwrap();
-        for (header, column) in [
-            ("-- batch: 2 order by age", "age"),
-            ("-- reason: {packs} packs", "packs"),
-            ("-- kind: balance", "overfull"),
-        ] {
+        for (header, column) in
+            [("-- batch: 2 order by age", "age"), ("-- kind: balance", "overfull")]
+        {
             let query = "SELECT repository_id, fileserver_id FROM replicas";
-            let goal = goal(&source, &format!("-- subject: replica\n{header}\n{query}"));
+            let goal = goal(&source, &format!("{header}\n{query}"));
             let message = source.check(&goal).await.unwrap_err().message;
-            assert!(message.starts_with("x.sql:4:") && message.contains(column), "{message}");
+            assert!(message.starts_with("x.sql:2:") && message.contains(column), "{message}");
         }
     }
 }
@@ -99,7 +98,7 @@ async fn recheck_does_not_depend_on_stale_candidates() {
     }
 }
 
-const RULE: &str = "-- subject: replica\n-- kind: placement\n-- repair: relocate\n\
+const RULE: &str = "-- kind: placement\n\
     SELECT repository_id, fileserver_id FROM placements WHERE fileserver_id = 5";
 
 #[tokio::test]

@@ -27,12 +27,13 @@ const LARGE_TABLES: [&str; 8] = [
     "findings",
     "attempt_history",
     "finding_history",
-    "traffic_minutes",
+    "traffic",
 ];
 
 /// Label prefixes of statements that may do a full scan, with the reason.
 const FULL_SCAN_ALLOWLIST: &[(&str, &str)] = &[
     ("goals::close", "closes the findings of removed goals, which may be all findings"),
+    ("goals::all_repositories_removed", "stops at the first repository that is not removed"),
     ("events::opened", "reads a limited number of the newest findings"),
     ("history::", "batches use a limit that the generic plan does not know"),
     ("report::backlog::by_fileserver", "counts the backlog"),
@@ -209,8 +210,21 @@ async fn no_full_scans_and_stable_plans_on_sqlite() {
         let steps = plan.lines.iter().map(|line| line.trim_start().to_owned()).collect();
         plans.insert(format!("goal {} {}", goal.name, digest(&goal.text)), steps);
     }
+    violations.extend(scans_by_owner(&source).await);
     assert!(violations.is_empty(), "{violations:#?}");
     assert_snapshot(&plans);
+}
+
+/// Returns the full scans of goals that select one owner.
+async fn scans_by_owner(source: &GoalEvaluator) -> Vec<String> {
+    let mut violations = Vec::new();
+    for view in ["placements", "replica_details", "repository_redundancy"] {
+        let sql = format!("SELECT repository_id FROM {view} WHERE owner = 'eu'");
+        let goal = super::goal_kinds::goal(source, &sql);
+        let scans = source.plan(&goal).await.expect("explain the goal query").scans;
+        violations.extend(scans.iter().map(|scan| format!("{view}, by owner: {}", scan.table)));
+    }
+    violations
 }
 
 /// Seeds history and findings for many goals, like a fleet that has run for a while.
@@ -369,6 +383,7 @@ async fn no_full_scans_on_postgres() {
     violations.extend(merge_joins_with_first_batch(&scratch, &source, &mut connection).await);
     violations.extend(scans_with_large_batch(&scratch, &source, &mut connection).await);
     violations.extend(scans_after_loss(&scratch, &source, &mut connection).await);
+    violations.extend(scans_by_owner(&source).await);
     assert!(violations.is_empty(), "{violations:#?}");
     scratch.close().await;
 }

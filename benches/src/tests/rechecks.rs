@@ -20,7 +20,7 @@ const FAULTS: [&str; 2] = [
 ];
 
 fn key_goal(source: &GoalEvaluator, rest: &str) -> Arc<Goal> {
-    let text = format!("-- goal: x\n-- summary: X.\n-- subject: key\n{rest}\n");
+    let text = format!("-- summary: X.\n{rest}\n");
     Arc::new(Goal::parse(Path::new("x.sql"), &text, source.engine()).unwrap())
 }
 
@@ -102,10 +102,7 @@ async fn recheck_uses_current_rows_and_given_version() {
         let add = "INSERT INTO racks (name) VALUES ('c')";
         trued_db::testing::query(scratch.database(), add).execute().await.unwrap();
         assert_eq!(recheck_batch(&rechecks, &goal, &keys).await, [false, false, true]);
-        let edit = key_goal(
-            &source,
-            "-- recheck: SELECT 1 WHERE :key = ' $1 ' OR :key = 'a'\nSELECT 'a' AS key",
-        );
+        let edit = key_goal(&source, "SELECT 'a' AS key UNION ALL SELECT ' $1 '");
         assert_eq!(recheck_batch(&rechecks, &edit, &keys).await, [true, true, false]);
     }
 }
@@ -114,9 +111,13 @@ async fn recheck_uses_current_rows_and_given_version() {
 async fn failing_recheck_does_not_affect_its_batch() {
     let Some(scratch) = postgres().await else { return };
     let source = GoalEvaluator::new(scratch.url()).unwrap();
+    // The filter on the subject applies before the grouping, so only one subject fails.
     let goal = key_goal(
         &source,
-        "-- recheck: SELECT 1 WHERE CAST(:key AS INTEGER) > 1\nSELECT '2' AS key",
+        r"SELECT name AS key
+            FROM (VALUES ('1'), ('no number'), ('2')) AS keys (name)
+           GROUP BY name
+          HAVING CAST(min(name) AS INTEGER) > 1",
     );
     let rechecks = RecheckBatcher::new(source);
     let keys = ["1", "no number", "2"].map(key);

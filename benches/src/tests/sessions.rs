@@ -7,7 +7,7 @@ use trued_goals::{Goal, SqlEngine};
 
 /// Builds a goal with this query, bypassing the check for forbidden functions.
 fn unchecked(query: String) -> Goal {
-    let text = "-- goal: x\n-- summary: X.\n-- subject: key\n--\nSELECT 'a' AS key;\n";
+    let text = "-- summary: X.\n--\nSELECT 'a' AS key;\n";
     let mut goal = Goal::parse(Path::new("x.sql"), text, SqlEngine::Postgres).unwrap();
     goal.query.text = query;
     goal
@@ -77,6 +77,6 @@ async fn oversized_row_is_rejected() {
         "SELECT 'a' AS key, repeat('x', 40000) AS text, ARRAY[repeat('y', 40000)] AS list".into(),
     );
     let message = source.collect(&goal, 1).await.unwrap_err().message;
-    assert!(message.contains("row 1: 80005 bytes exceed the limit of 65536"), "{message}");
+    assert!(message.contains("row 1: its values exceed the limit of 65536 bytes"), "{message}");
     scratch.close().await;
 }

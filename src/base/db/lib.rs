@@ -38,7 +38,9 @@ pub use access::{
 };
 pub use engine::{address, backpressure, health, query};
 pub use health::DatabaseHealth;
-pub use policy::{branch_rules, exceptions, fleet_settings, restrictions, routing_rules};
+pub use policy::{
+    branch_rules, exceptions, fleet_settings, restrictions, routing_rules, storage_limits,
+};
 pub use reconcile::{
     attempts, budgets, candidates, change_probes, circuit_breakers, events, findings, goals,
     history, leases, programs, revisions,
@@ -47,8 +49,8 @@ pub use serving::{
     pushes, request_minutes, route_leases, routing, traffic_minutes, use_times, webhook_events,
 };
 pub use storage::{
-    backups, bases, inventory, lfs, maintenance, mirrors, prunes, purges, quarantine, rebuild,
-    removal_markers, removals, removed_replicas, replicas, repositories, scrubs,
+    backups, bases, inventory, lfs, maintenance, mirrors, owners, prunes, purges, quarantine,
+    rebuild, removal_markers, removals, removed_replicas, replicas, repositories, scrubs,
 };
 pub use topology::{
     disk_replacement, drains, fileserver_minutes, fileservers, fleet, flows, labels,

@@ -5,3 +5,4 @@ pub mod exceptions;
 pub mod fleet_settings;
 pub mod restrictions;
 pub mod routing_rules;
+pub mod storage_limits;

@@ -151,13 +151,13 @@ impl SimulationDatabase {
         // The detour through negative times avoids collisions in the primary key.
         let query = self.database.write(
             r"/* simulation::shift_and_negate_traffic, simulation */
-              UPDATE traffic_minutes
+              UPDATE traffic
                  SET minute = -(minute + $1 / 60000 * 60000)",
         );
         run(query.bind(Millis::from(by))).await?;
         let query = self.database.write(
             r"/* simulation::negate_traffic, simulation */
-              UPDATE traffic_minutes
+              UPDATE traffic
                  SET minute = -minute",
         );
         run(query).await

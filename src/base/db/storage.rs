@@ -9,6 +9,7 @@ pub mod inventory;
 pub mod lfs;
 pub mod maintenance;
 pub mod mirrors;
+pub mod owners;
 pub mod prunes;
 pub mod purges;
 pub mod quarantine;

@@ -53,6 +53,7 @@ mod revisions;
 mod routing;
 mod row_limit;
 mod statements;
+mod storage_limits;
 mod traffic_minutes;
 mod trends;
 mod use_times;
@@ -181,7 +182,6 @@ fn merge_target(name: &str, started_at: Timestamp) -> crate::findings::MergePara
         lag: Duration::ZERO,
         backoff: vec![Duration::ZERO, Duration::from_mins(1)],
         stuck_after: 3,
-        required_evaluations: 1,
         breaker: None,
         step: None,
         max_findings: 500_000,

@@ -124,6 +124,9 @@ pub struct Plan {
     /// The change that a `set-replication` step makes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub factor_change: Option<FactorChange>,
+    /// The replica that a move replaces, if it is not the finding's.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub moved_from: Option<FileserverId>,
     /// The program that an `exec` step was planned with. It never selects what runs: the attempt
     /// is stale unless the repair in force names the same one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -134,6 +137,15 @@ pub struct Plan {
 pub const SMALL_REPOSITORY: ByteSize = ByteSize::mib(1);
 
 impl Plan {
+    /// Returns the fileserver whose replica stops counting, if the plan moves or removes one.
+    pub fn vacated(&self, subject: &Subject) -> Option<FileserverId> {
+        match self.step {
+            Step::Move => self.moved_from.or_else(|| subject.fileserver()),
+            Step::Remove => self.destination_id,
+            _ => None,
+        }
+    }
+
     /// Returns whether the plan removes data or leads to its removal. Such a plan requires positive
     /// confirmation that its finding still applies.
     pub fn is_destructive(&self) -> bool {

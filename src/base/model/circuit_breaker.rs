@@ -60,12 +60,13 @@ pub fn name_for_zone(zone: &str) -> String {
     format!("zone:{zone}")
 }
 
-/// Returns the counter that gives the default population for a subject kind. Keys have none.
+/// Returns the counter that gives the population for a subject kind. Keys have none.
 pub const fn population_counter(kind: SubjectKind) -> Option<&'static str> {
     match kind {
         SubjectKind::Repository => Some("repositories"),
         SubjectKind::Replica => Some("replicas"),
         SubjectKind::Fileserver => Some("fileservers"),
+        SubjectKind::Owner => Some("owners"),
         SubjectKind::Key => None,
     }
 }

@@ -82,7 +82,7 @@ impl FleetEvent {
         };
         Self {
             goal: Some(goal.to_owned()),
-            severity: Some(severity),
+            severity: Some(severity.level()),
             count: Some(1),
             findings: vec![finding],
             ..Self::new(FleetEventKind::Notification, at, &text)
@@ -102,7 +102,8 @@ impl GoalFilter {
     /// An unknown severity passes, because a needless event does less harm than a missing one.
     pub fn accepts(&self, goal: &str, severity: Option<Severity>) -> bool {
         (self.goals.is_empty() || self.goals.iter().any(|pattern| pattern.matches(goal)))
-            && severity.is_none_or(|severity| severity >= self.min_severity)
+            && severity
+                .is_none_or(|severity| severity.level() >= self.min_severity.min(Severity::High))
     }
 }
 
@@ -185,6 +186,7 @@ mod tests {
         let filter = GoalFilter { goals, min_severity: Severity::Normal };
         assert!(filter.accepts("small", Some(Severity::Normal)));
         assert!(filter.accepts("team-a", Some(Severity::High)));
+        assert!(filter.accepts("team-a", Some(Severity::Routine)));
         assert!(filter.accepts("team-a", None));
         assert!(!filter.accepts("smaller", Some(Severity::High)));
         assert!(!filter.accepts("small", Some(Severity::Low)));

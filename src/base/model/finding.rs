@@ -22,6 +22,8 @@ pub enum Subject {
     Replica(RepositoryId, FileserverId),
     /// A fileserver.
     Fileserver(FileserverId),
+    /// The first segment of repository names.
+    Owner(String),
     /// A free-form key.
     Key(String),
 }
@@ -60,6 +62,7 @@ impl Subject {
             Self::Repository(_) => SubjectKind::Repository,
             Self::Replica(..) => SubjectKind::Replica,
             Self::Fileserver(_) => SubjectKind::Fileserver,
+            Self::Owner(_) => SubjectKind::Owner,
             Self::Key(_) => SubjectKind::Key,
         }
     }
@@ -77,27 +80,30 @@ impl Subject {
                     FileserverId(fileserver.parse().ok()?),
                 )
             }
+            "owner" => Self::Owner(rest.to_owned()),
             "key" => Self::Key(rest.to_owned()),
             _ => return None,
         })
     }
 }
 
-/// Formats as `repository:12`, `replica:12:3`, `fileserver:3` or `key:…`. Unique within a goal.
+/// Formats as `repository:12`, `replica:12:3`, `fileserver:3`, `owner:acme` or `key:…`. Unique
+/// within a goal.
 impl std::fmt::Display for Subject {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Repository(id) => write!(f, "repository:{id}"),
             Self::Replica(repository, fileserver) => write!(f, "replica:{repository}:{fileserver}"),
             Self::Fileserver(id) => write!(f, "fileserver:{id}"),
+            Self::Owner(owner) => write!(f, "owner:{owner}"),
             Self::Key(key) => write!(f, "key:{key}"),
         }
     }
 }
 
 /// Hint for a goal that returns the same subject twice.
-pub const DUPLICATE_SUBJECT_HINT: &str =
-    "return each subject once, using GROUP BY, DISTINCT or EXISTS";
+pub const DUPLICATE_SUBJECT_HINT: &str = "return each subject once, using GROUP BY, DISTINCT or EXISTS, or rename the columns that \
+     are not meant as the subject";
 
 /// The evidence column that gives the `set-replication` step its replication factor.
 pub const DESIRED_REPLICAS: &str = "desired_replicas";

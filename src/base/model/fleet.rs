@@ -66,7 +66,7 @@ keyword_enum!(
 );
 
 keyword_enum!(
-    /// The requests that a repository can serve. The view `repository_health` defines it.
+    /// The requests that a repository can serve. The view `repository_redundancy` defines it.
     Availability, "availability" {
         /// Has as many healthy replicas as its replication factor.
         Healthy = "healthy",

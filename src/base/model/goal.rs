@@ -17,7 +17,7 @@ keyword_enum!(
         Unmet = "unmet",
         /// The evaluation did not finish, or this version of the goal has not been evaluated.
         Unknown = "unknown",
-        /// The population query returned no row: the goal's feature is not configured.
+        /// The feature that the goal requires is not in use.
         Off = "off",
     }
 );
@@ -38,6 +38,8 @@ keyword_enum!(
         Replica = "replica",
         /// A fileserver: `fileserver_id`.
         Fileserver = "fileserver",
+        /// The first segment of repository names: `owner`.
+        Owner = "owner",
         /// A free-form key: `key`.
         Key = "key",
     }
@@ -56,17 +58,53 @@ keyword_enum!(
 keyword_enum!(
     /// Importance of a goal for operators and alerts.
     Severity, "severity" {
+        /// The findings are routine work. They raise a warning only if their repairs keep failing,
+        /// stall or are stuck.
+        Routine = "routine",
         /// Housekeeping.
         Low = "low",
         /// Normal importance.
         Normal = "normal",
         /// Pages an operator.
         High = "high",
+        /// The data on the returned fileservers would not fit elsewhere if they failed.
+        HeadroomLow = "HEADROOM_LOW",
+        /// The returned repositories have LFS objects of which no intact copy is left.
+        LfsLost = "LFS_LOST",
     }
 );
 
+impl Severity {
+    /// The results of [`Self::level`], in ascending order.
+    pub const LEVELS: [Self; 3] = [Self::Low, Self::Normal, Self::High];
+
+    /// Returns the level by which alerts, webhooks and dashboards select goals. Routine work that
+    /// gets stuck, such as a backup, matters as much as any other.
+    pub const fn level(self) -> Self {
+        match self {
+            Self::Low => Self::Low,
+            Self::Routine | Self::Normal => Self::Normal,
+            Self::High | Self::HeadroomLow | Self::LfsLost => Self::High,
+        }
+    }
+
+    /// Whether findings raise the health code of this name.
+    pub const fn is_health_code(self) -> bool {
+        self.subject().is_some()
+    }
+
+    /// Returns the kind of subject that the message of the health code counts.
+    pub const fn subject(self) -> Option<SubjectKind> {
+        match self {
+            Self::LfsLost => Some(SubjectKind::Repository),
+            Self::HeadroomLow => Some(SubjectKind::Fileserver),
+            Self::Routine | Self::Low | Self::Normal | Self::High => None,
+        }
+    }
+}
+
 keyword_enum!(
-    /// A change that brings forward the next evaluation of the goals that list it in `triggers`.
+    /// A change that brings forward the next evaluation of the goals that it triggers.
     GoalEvent, "event" {
         /// A reachable replica fell out of sync, or an out-of-sync replica became reachable.
         ReplicaStale = "replica-stale",
@@ -90,44 +128,14 @@ keyword_enum!(
         /// A fileserver was added, went online or offline, or started or stopped counting towards
         /// replication, or an operator changed it.
         FileserverChanged = "fileserver-changed",
-        /// An operator requested a scrub.
-        ScrubRequested = "scrub-requested",
-        /// An operator requested a purge of unreachable objects.
-        PurgeUnreachableRequested = "purge-unreachable-requested",
-        /// An operator requested a backup.
-        BackupRequested = "backup-requested",
-        /// An operator requested the adoption of a replica.
-        AdoptionRequested = "adoption-requested",
-        /// A mirror was added or changed, or an immediate pull was requested.
-        PullRequested = "pull-requested",
+        /// A push ended, or an owner's usage changed.
+        UsageChanged = "usage-changed",
+        /// An operator requested a scrub, a purge, a backup, an adoption or a mirror's pull.
+        Requested = "requested",
         /// An attempt succeeded on one of the goal's findings, or on a repository that has one.
         RepairFinished = "repair-finished",
     }
 );
-
-keyword_enum!(
-    /// A health code that is raised while a goal has findings.
-    GoalHealthCode, "health code" {
-        /// The data on the returned fileservers would not fit elsewhere if they failed.
-        HeadroomLow = "HEADROOM_LOW",
-        /// The returned repositories have LFS objects of which no intact copy is left.
-        LfsLost = "LFS_LOST",
-        /// The findings are routine work. They raise a warning only if their repairs keep failing,
-        /// stall or are stuck.
-        Routine = "routine",
-    }
-);
-
-impl GoalHealthCode {
-    /// Returns the kind of subject that the code's message counts, if it has a message.
-    pub const fn subject(self) -> Option<SubjectKind> {
-        match self {
-            Self::LfsLost => Some(SubjectKind::Repository),
-            Self::HeadroomLow => Some(SubjectKind::Fileserver),
-            Self::Routine => None,
-        }
-    }
-}
 
 /// A row of `goal_states`: the latest result of one goal.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -143,7 +151,7 @@ pub struct GoalStatus {
     pub evaluated_at: Option<Timestamp>,
     /// Start time of the last completed evaluation.
     pub finished_at: Option<Timestamp>,
-    /// Duration of the last evaluation.
+    /// Duration of the last evaluation, unless the goal has changed since.
     pub duration_ms: Option<Millis>,
     /// Why the state is unknown.
     pub error: Option<String>,

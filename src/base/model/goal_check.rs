@@ -34,9 +34,6 @@ pub struct QueryPlan {
     pub cost: Option<f64>,
     /// Large tables that the query would scan in full.
     pub scans: Vec<TableScan>,
-    /// Large tables that the population query would scan before each evaluation.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub population_scans: Vec<TableScan>,
     /// Large tables that the recheck would scan before each repair.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub recheck_scans: Vec<TableScan>,

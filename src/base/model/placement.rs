@@ -1,15 +1,17 @@
-//! The interface between creating a repository and choosing its fileservers. The process wiring
-//! implements it with the planner and the goals.
+//! What placement rules are asked and what they answer, and the interface between creating a
+//! repository and choosing its fileservers, which the process wiring implements.
 
 use std::collections::BTreeSet;
 use std::pin::Pin;
 use std::sync::Arc;
 
 use crate::ByteSize;
-use crate::finding::Deferral;
+use crate::attempt::Plan;
+use crate::finding::{Deferral, Subject};
 use crate::fleet::{Fileserver, ObjectFormat};
-use crate::id::FileserverId;
+use crate::id::{FileserverId, RepositoryId};
 use crate::labels::Labels;
+use crate::step::Step;
 
 /// A repository that is about to be created.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -20,6 +22,8 @@ pub struct NewRepository {
     /// Estimated size of one replica. 0 for an empty repository.
     pub bytes: ByteSize,
     pub labels: Labels,
+    /// The repository that is being forked, if any.
+    pub parent_id: Option<RepositoryId>,
     /// For a fork, the fileservers on which it can link a base. They win among fileservers that
     /// are equal in zones, racks and rules and have enough space.
     pub preferred: BTreeSet<FileserverId>,
@@ -33,6 +37,8 @@ pub struct RuleResult {
     pub goal: String,
     /// Whether the rule holds even at the cost of redundancy.
     pub is_strict: bool,
+    /// Whether the result holds only until a replica moves, and so must not be recorded.
+    pub is_relational: bool,
     /// The fileservers that must not store the repository. After a failure, those that the rule
     /// last forbade; for a strict rule, all that it is not known to allow.
     pub forbidden: Arc<BTreeSet<FileserverId>>,
@@ -43,6 +49,26 @@ pub struct RuleResult {
 impl RuleResult {
     pub fn forbids(&self, id: FileserverId) -> bool {
         self.forbidden.contains(&id)
+    }
+}
+
+/// What one step does to the view `placements`: it adds a row, removes one, or both.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Shift {
+    pub repository: RepositoryId,
+    pub from: Option<FileserverId>,
+    pub to: Option<FileserverId>,
+}
+
+impl Shift {
+    /// Returns `None` if the plan leaves every replica where it is.
+    pub fn of(subject: &Subject, plan: &Plan) -> Option<Self> {
+        let to = match plan.step {
+            Step::Replicate | Step::Move => plan.destination_id,
+            Step::Remove => None,
+            _ => return None,
+        };
+        Some(Self { repository: plan.repository_id?, from: plan.vacated(subject), to })
     }
 }
 

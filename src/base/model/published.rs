@@ -1,78 +1,127 @@
-//! Lists the tables and views that are readable by goals, readable by dashboards, or private.
+//! The SQL vocabulary: the tables and views that goals, dashboards and `trued sql` can read.
 //!
-//! Database grants follow these lists, and goal sessions on SQLite enforce the first. A test fails
-//! if a table is in none of them.
+//! Database grants follow this list, and goal sessions on SQLite enforce it. They see through
+//! views, so the tables behind a published view must be published too. A test compares the lists
+//! with the schema of both engines.
 
-/// Tables and views that goals may read.
-pub const PUBLISHED: [&str; 64] = [
-    "adoptions",
-    "attempt_history",
-    "attempts",
-    "audit_log",
-    "backup_chains",
-    "candidate_redundancy",
-    "candidates",
-    "circuit_breakers",
-    "clock",
-    "countable_replicas",
-    "counters",
-    "destructive_actions",
-    "due_backups",
-    "evaluations",
-    "exceptions",
-    "expirable_backup_chains",
-    "failure_domains",
-    "features",
-    "fileserver_bases",
-    "fileserver_flows",
-    "fileserver_labels",
-    "fileserver_usage",
-    "fileservers",
-    "finding_history",
-    "findings",
-    "fleet_settings",
-    "forbidden_copies",
-    "forbidden_placements",
-    "goal_backlogs",
-    "goal_states",
-    "healthy_replicas",
-    "imports",
-    "inventory_drift",
-    "leases",
-    "lfs_objects",
-    "live_candidates",
-    "maintenance_leases",
-    "mirrors",
-    "observations",
-    "pending_prunes",
-    "placements",
-    "possible_placements",
-    "prune_requests",
-    "pushes",
-    "quarantine",
-    "racks",
-    "replica_details",
-    "replicas",
-    "replicas_ahead",
-    "repositories",
-    "repository_labels",
-    "repository_redundancy",
-    "restriction_verdicts",
-    "restriction_zones",
-    "restrictions",
-    "spread_options",
-    "surplus_replicas",
-    "tombstones",
-    "traffic",
-    "traffic_minutes",
-    "uneven_repositories",
-    "webhook_events",
-    "webhook_subscriptions",
-    "zone_evenness",
+/// A published table or view.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Relation {
+    pub name: &'static str,
+    pub description: &'static str,
+    /// Its columns among `repository_id`, `fileserver_id`, `owner` and `key`, in that order.
+    pub subject_columns: &'static [&'static str],
+    /// Whether `docs/reference/views.md` promises its columns. Others may change in any release.
+    pub stable: bool,
+}
+
+type Columns = &'static [&'static str];
+
+const NONE: Columns = &[];
+const FILESERVER: Columns = &["fileserver_id"];
+const REPOSITORY: Columns = &["repository_id"];
+const REPLICA: Columns = &["repository_id", "fileserver_id"];
+const NAMED_REPOSITORY: Columns = &["repository_id", "owner"];
+const NAMED_REPLICA: Columns = &["repository_id", "fileserver_id", "owner"];
+
+const fn stable(name: &'static str, columns: Columns, description: &'static str) -> Relation {
+    Relation { name, description, subject_columns: columns, stable: true }
+}
+
+const fn internal(name: &'static str, columns: Columns, description: &'static str) -> Relation {
+    Relation { stable: false, ..stable(name, columns, description) }
+}
+
+/// The stable relations, then the others. None may contain a secret.
+pub const PUBLISHED: &[Relation] = &[
+    stable(
+        "candidate_redundancy",
+        NAMED_REPOSITORY,
+        "Replica counts of possibly degraded repositories",
+    ),
+    stable("closed_findings", NAMED_REPLICA, "Findings that have closed"),
+    stable("countable_replicas", REPLICA, "Replicas that count towards the factor"),
+    stable("evaluations", NONE, "Past evaluations of goals"),
+    stable("failure_domains", FILESERVER, "The zone or rack that can fail with a fileserver"),
+    stable("features", NONE, "Optional features in use"),
+    stable("fileserver_labels", &["fileserver_id", "key"], "Labels of fileservers"),
+    stable("fileserver_status", FILESERVER, "Fileservers with their rack, health and disk usage"),
+    stable("forbidden_copies", REPLICA, "Quarantined replicas that a strict rule forbids"),
+    stable("forbidden_placements", REPLICA, "Fileservers that rules forbid for a repository"),
+    stable("goal_status", NONE, "Goals with their latest result"),
+    stable("healthy_replicas", REPLICA, "Replicas that can serve the current refs"),
+    stable(
+        "impaired_repositories",
+        NAMED_REPOSITORY,
+        "Repositories that are not healthy, and the risk",
+    ),
+    stable("open_findings", NAMED_REPLICA, "Open findings of all goals"),
+    stable("owner_usage", &["owner"], "Storage used by each owner"),
+    stable("placements", NAMED_REPLICA, "Where each replica is, for placement rules"),
+    stable("repair_backlog", NAMED_REPLICA, "Open findings that have a repair"),
+    stable("repair_history", NAMED_REPOSITORY, "Finished repair attempts"),
+    stable("replica_details", NAMED_REPLICA, "Replicas with their state, size and maintenance"),
+    stable("repository_labels", &["repository_id", "key"], "Labels of repositories"),
+    stable(
+        "repository_redundancy",
+        NAMED_REPOSITORY,
+        "Repositories with their size and replica counts",
+    ),
+    stable("spread_options", REPOSITORY, "Zones that would improve a repository's spread"),
+    stable("surplus_replicas", REPLICA, "Replicas that their repository does not need"),
+    stable("traffic", REPLICA, "Git requests per minute and fileserver"),
+    internal("adoptions", REPLICA, "Requests to make a replica authoritative"),
+    internal("attempt_history", REPOSITORY, "The table behind repair_history"),
+    internal("attempts", REPOSITORY, "Queued and running repair attempts"),
+    internal("audit_log", NONE, "Changes with their actor and reason"),
+    internal("backup_chains", REPOSITORY, "Chains in the backup store"),
+    internal("candidates", REPOSITORY, "live_candidates plus the background scan's batch"),
+    internal("circuit_breakers", NONE, "Tripped or approved circuit breakers"),
+    internal("clock", NONE, "The database's current time"),
+    internal("counters", NONE, "Row counts and the position of the background scan"),
+    internal("destructive_actions", REPOSITORY, "Findings charged to a goal's budget"),
+    internal("due_backups", REPOSITORY, "Repositories whose backup is out of date"),
+    internal("exceptions", NONE, "Pauses, mutes, quotas, debug rules and temporary limits"),
+    internal("expirable_backup_chains", REPOSITORY, "Backup chains that may be deleted"),
+    internal("fileserver_bases", FILESERVER, "The bases that forks link on each fileserver"),
+    internal("fileserver_flows", FILESERVER, "Bytes in transit for each fileserver"),
+    internal("fileservers", NONE, "The table behind fileserver_status"),
+    internal("finding_history", REPLICA, "The table behind closed_findings"),
+    internal("findings", REPLICA, "The table behind open_findings"),
+    internal("fleet_settings", NONE, "Default and minimum factors, routing rules and stores"),
+    internal("goal_states", NONE, "The table behind goal_status"),
+    internal("imports", NONE, "Unfinished imports and forks"),
+    internal("inventory_drift", REPLICA, "Differences between a disk and the database"),
+    internal("lfs_objects", REPOSITORY, "The LFS objects of each repository"),
+    internal("live_candidates", REPOSITORY, "Repositories that may have a redundancy problem"),
+    internal("maintenance_leases", FILESERVER, "Permissions to stop a fileserver"),
+    internal("mirrors", REPOSITORY, "Mirrors with their upstream and last pull"),
+    internal("observations", FILESERVER, "Whether each router can reach a fileserver"),
+    internal("owners", &["owner"], "Storage used by each owner, without pending changes"),
+    internal("pending_prunes", REPLICA, "Fileservers that may still store purged objects"),
+    internal("possible_placements", NAMED_REPLICA, "Every pair of repository and fileserver"),
+    internal("prune_requests", REPOSITORY, "Requests to purge unreachable objects"),
+    internal("pushes", REPOSITORY, "Open and recent pushes"),
+    internal("quarantine", REPLICA, "Quarantined replicas"),
+    internal("racks", NONE, "Racks with their zone"),
+    internal("replicas", REPLICA, "The table behind replica_details"),
+    internal("replicas_ahead", REPLICA, "Replicas that are newer than the database"),
+    internal("repositories", &["owner"], "All repositories, including removed ones"),
+    internal("repository_refusals", REPOSITORY, "Why each repository may not grow, or NULL"),
+    internal("restriction_verdicts", FILESERVER, "Whether a placement rule allows a fileserver"),
+    internal("restriction_zones", NONE, "The number of zones that each restriction allows"),
+    internal("restrictions", NONE, "Distinct results of the placement rules"),
+    internal("storage_limits", NONE, "The goals whose findings refuse growth now"),
+    internal("tombstones", REPOSITORY, "Purged repositories and abandoned imports"),
+    internal("uneven_repositories", REPOSITORY, "Repositories whose zones could be more even"),
+    internal("usage_changes", &["owner"], "Pending changes to the usage of owners"),
+    internal("webhook_events", REPOSITORY, "Undelivered push events and notifications"),
+    internal("webhook_subscriptions", NONE, "Webhooks that get durable events"),
+    internal("zone_evenness", REPOSITORY, "What repositories.uneven_from should be"),
 ];
 
-/// Tables that goals may not read, such as keys, passwords and migration metadata.
-pub const PRIVATE: [&str; 22] = [
+/// Tables that only trued reads, such as keys, passwords and migration metadata.
+pub const PRIVATE: [&str; 23] = [
     "_sqlx_migrations",
     "bases",
     "branch_rules",
@@ -84,6 +133,7 @@ pub const PRIVATE: [&str; 22] = [
     "git_tokens",
     "goals_role",
     "join_tokens",
+    "leases",
     "mirror_credentials",
     "programs",
     "removal_markers",
@@ -97,20 +147,21 @@ pub const PRIVATE: [&str; 22] = [
     "tokens",
 ];
 
-/// Dashboard views, whose stable columns are documented in `docs/reference/views.md`. The dashboard
-/// role can read only these.
-pub const DASHBOARDS: [&str; 13] = [
-    "dashboard_views",
-    "closed_findings",
-    "fileserver_status",
-    "goal_evaluations",
-    "goal_status",
-    "impaired_repositories",
-    "labelled_fileservers",
-    "labelled_repositories",
-    "open_findings",
-    "repair_backlog",
-    "repair_history",
-    "repository_health",
-    "traffic",
-];
+/// Returns the published relation of this name.
+pub fn find(name: &str) -> Option<&'static Relation> {
+    PUBLISHED.iter().find(|relation| relation.name == name)
+}
+
+pub fn is_published(name: &str) -> bool {
+    find(name).is_some()
+}
+
+/// Returns the names of the published relations.
+pub fn names() -> impl Iterator<Item = &'static str> {
+    PUBLISHED.iter().map(|relation| relation.name)
+}
+
+/// Returns the column `owner` for a repository's name: its first segment, which may be all of it.
+pub fn owner_of(name: &str) -> &str {
+    name.split_once('/').map_or(name, |(owner, _)| owner)
+}

@@ -3,6 +3,7 @@
 use crate::attempt::AttemptState;
 use crate::finding::{Deferral, FindingState};
 use crate::fleet::Availability;
+use crate::storage_limit::REFUSES_GROWTH;
 use crate::traffic::TrafficTotals;
 use crate::{ByteSize, Millis, Timestamp, keyword_enum};
 use serde::{Deserialize, Serialize};
@@ -95,13 +96,22 @@ impl BacklogRow {
     /// The repair's progress or deferral reason. Empty if dispatch has not considered the finding
     /// yet.
     pub fn status_text(&self) -> &str {
-        let wait_reason = self.wait_reason.as_deref().filter(|_| !self.is_notified());
+        let wait_reason = self
+            .wait_reason
+            .as_deref()
+            .filter(|reason| !self.is_notified() && *reason != REFUSES_GROWTH);
         self.progress.as_deref().or(wait_reason).unwrap_or_default()
     }
 
     /// Returns what to show instead of the state of a finding that has no repair.
     pub fn reported_as(&self) -> &'static str {
-        if self.is_notified() { "notified" } else { "report only" }
+        if self.is_notified() {
+            "notified"
+        } else if self.wait_reason.as_deref() == Some(REFUSES_GROWTH) {
+            REFUSES_GROWTH
+        } else {
+            "report only"
+        }
     }
 
     pub fn is_notified(&self) -> bool {
@@ -264,7 +274,7 @@ pub struct EvaluationRow {
     pub error: Option<String>,
 }
 
-/// Repositories by availability, as defined by the view `repository_health`.
+/// Repositories by availability, as defined by the view `repository_redundancy`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct RepositoryCounts {
     /// When the count started. It is cached if it is slow.

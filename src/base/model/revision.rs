@@ -116,6 +116,9 @@ pub struct GoalPreview {
     pub sample: Vec<Violation>,
     /// Set if the repair can destroy data or reduce redundancy.
     pub destructive: Option<DestructiveEffect>,
+    /// Whether the goal is a storage limit, so that the subjects of its rows may not grow.
+    #[serde(default)]
+    pub refuses_growth: bool,
 }
 
 /// What an operator confirms before a destructive goal takes effect.

@@ -368,7 +368,8 @@ impl SimulationReport {
         let claims = [
             (self.repositories == 0 && self.deleted.is_empty(), "No replica changes."),
             (self.deleted.is_empty(), "Nothing is deleted."),
-            (self.conflicts.is_empty(), "No goals conflict."),
+            // Two rules that chase each other through different repositories only appear blocked.
+            (self.conflicts.is_empty() && self.blocked.is_empty(), "No goals conflict."),
         ];
         let known = claims.into_iter().filter(|(holds, _)| *holds && self.incomplete.is_empty());
         known.map(|(_, text)| text).collect()
@@ -472,6 +473,14 @@ mod tests {
     fn incomplete_report_does_not_claim_that_nothing_is_deleted() {
         let mut report = SimulationReport::default();
         assert!(report.lines()[0].text.contains("Nothing is deleted. No goals conflict."));
+        let group = SubjectGroup {
+            goal: "a".into(),
+            reason: "stuck".into(),
+            count: 1,
+            subjects: Vec::new(),
+        };
+        let blocked = SimulationReport { blocked: vec![group], ..report.clone() };
+        assert!(!blocked.reassurances().contains(&"No goals conflict."));
         report.incomplete.push("out of time".into());
         let labels: Vec<_> = report.lines().into_iter().map(|line| line.label).collect();
         assert_eq!(labels, ["incomplete"]);

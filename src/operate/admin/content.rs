@@ -14,6 +14,7 @@ pub mod push_log;
 pub mod refs;
 pub mod removals;
 pub mod repositories;
+mod storage_limits;
 pub(crate) mod strict_rules;
 
 const BRANCH_PREFIX: &str = "refs/heads/";

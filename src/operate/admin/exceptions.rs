@@ -147,6 +147,9 @@ fn note(definitions: &Definitions, effect: &Effect) -> String {
     let Some(goal) = definitions.goals.get(goal).filter(|goal| goal.repair.is_none()) else {
         return "; it is still evaluated".to_owned();
     };
+    if goal.is_enforced_storage_limit() {
+        return "; it is still evaluated, but refuses no growth".to_owned();
+    }
     format!(
         "; it has no repair, so the pause has no effect and it still raises a warning while unmet; \
          mute it with {}",

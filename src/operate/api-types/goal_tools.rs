@@ -1,10 +1,11 @@
-//! API types for query plans, evaluation history and pauses.
+//! API types for queries, query plans, evaluation history and pauses.
 
 use crate::operation::operations;
 use crate::{GoalSummary, HistoryQuery};
 use serde::{Deserialize, Serialize};
 use trued_model::Timestamp;
 use trued_model::goal_check::{LintWarning, QueryPlan, SuppressedWarning};
+use trued_model::query::{PublishedView, QueryResult};
 use trued_model::report::EvaluationRow;
 use utoipa::ToSchema;
 
@@ -30,7 +31,46 @@ operations! {
         response: GoalHistory,
     }
 
+    ListViews {
+        id: "sql_views",
+        summary: "List the views that queries may read, with their columns",
+        method: Get,
+        path: "/sql",
+        role: Viewer,
+        response: ViewList,
+    }
 
+    RunQuery {
+        id: "sql_run",
+        summary: "Run a read-only query in the goals' sandbox",
+        method: Post,
+        path: "/sql",
+        role: Planner,
+        request: Json<QueryRequest>,
+        response: QueryResult,
+    }
+}
+
+/// Number of rows that a query returns unless its request has a limit.
+pub const DEFAULT_QUERY_ROWS: usize = 1_000;
+
+/// Request to run a query.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct QueryRequest {
+    /// One `SELECT`, or the text of a goal file.
+    pub query: String,
+    /// File name, for errors and for `:goal`.
+    pub path: Option<String>,
+    /// Maximum number of rows: 1,000 by default, and at most 10,000.
+    pub limit: Option<usize>,
+}
+
+/// The views and tables that queries may read.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ViewList {
+    /// The stable ones come first.
+    pub views: Vec<PublishedView>,
 }
 
 /// An active pause of a goal.

@@ -5,7 +5,6 @@ use crate::operation::operations;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use trued_model::finding::Violation;
-use trued_model::goal::Severity;
 use trued_model::goal_check::LintWarning;
 use trued_model::{Millis, Timestamp};
 use utoipa::ToSchema;
@@ -131,8 +130,6 @@ pub struct GoalDetails {
     pub subject: Option<String>,
     /// Name of its repair.
     pub repair: Option<String>,
-    /// Severity for alerting.
-    pub severity: Option<Severity>,
     /// The times at which repairs may start, if they are restricted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub window: Option<String>,
@@ -147,9 +144,9 @@ pub struct GoalDetails {
     pub origin: GoalOrigin,
     /// Path of the goal's file in the revision.
     pub path: Option<String>,
-    /// The population that the goal checks, as declared in its file. Only in `show`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub population: Option<String>,
+    /// The values that neither the file nor `policy.toml` states, by name. Only in `show`.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub derived: BTreeMap<String, String>,
     /// Parameters declared in the file, as `name = value`. Only in `show`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub params: Vec<String>,

@@ -85,6 +85,9 @@ pub struct PlanImportRequest {
     /// Fileservers that ran out of space during the upload and must be replaced.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub full: Vec<String>,
+    /// Whether the content comes from a backup, which no storage limit refuses.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_restore: bool,
     /// Validate the request without changing anything.
     #[serde(default)]
     pub dry_run: bool,
@@ -135,6 +138,9 @@ pub struct PopulateQuery {
     pub object_format: ObjectFormat,
     /// Length in bytes of the ref list at the start of the body. A pack follows it.
     pub refs: usize,
+    /// Whether the content comes from a backup, which no storage limit refuses.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_restore: bool,
     /// Reason for the audit log.
     pub reason: Option<String>,
 }

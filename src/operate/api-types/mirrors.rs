@@ -168,7 +168,7 @@ pub struct MirrorDetails {
     pub pulled_at: Option<Timestamp>,
     /// Time since `pulled_at`, or else since the mirror was added.
     pub lag_ms: Millis,
-    /// Why the last pull failed; null if it succeeded.
+    /// Why the last pull failed, or why a storage limit suspends pulls; otherwise null.
     pub error: Option<String>,
     /// Describes LFS objects that could not be copied; null if there are none.
     pub lfs_warning: Option<String>,

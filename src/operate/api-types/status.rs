@@ -7,7 +7,7 @@ use crate::{
 };
 use serde::{Deserialize, Serialize};
 use trued_model::exception::Exception;
-use trued_model::goal::{GoalHealthCode, GoalState};
+use trued_model::goal::{GoalState, Severity};
 use trued_model::report::RepositoryCounts;
 use trued_model::{Millis, Timestamp};
 use utoipa::ToSchema;
@@ -159,12 +159,13 @@ pub struct GoalSummary {
     pub evaluated_at: Option<Timestamp>,
     /// Duration of the last evaluation.
     pub duration_ms: Option<Millis>,
+    /// Time between evaluations, if the goal is too expensive to run as often as scheduled.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub slowed_to_ms: Option<Millis>,
     /// Why the last evaluation failed.
     pub error: Option<String>,
-    /// The health code that the goal raises while it has findings, if any. It is `routine` while
-    /// they wait for a window.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub health: Option<GoalHealthCode>,
+    /// The goal's severity. It is `routine` while the findings wait for a window.
+    pub severity: Option<Severity>,
     /// The goal's pause, which blocks its repairs, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub paused: Option<GoalPause>,
@@ -178,7 +179,7 @@ impl GoalSummary {
 
     /// Whether the goal's findings are routine work, which raises no warning.
     pub fn is_routine(&self) -> bool {
-        self.health == Some(GoalHealthCode::Routine)
+        self.severity == Some(Severity::Routine)
     }
 }
 

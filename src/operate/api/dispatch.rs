@@ -128,6 +128,8 @@ pub(crate) fn endpoints() -> Vec<Endpoint> {
         GoalToolOperation {
             ExplainGoal => goal_tools::explain,
             ListEvaluations => goal_tools::history,
+            ListViews => goal_tools::views,
+            RunQuery => goal_tools::query,
         }
         PurgeOperation {
             PurgeUnreachable => purges::request,

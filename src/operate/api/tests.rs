@@ -48,6 +48,7 @@ mod replicas;
 mod reporting;
 mod revisions;
 mod routing;
+mod sql;
 mod strict_rules;
 mod top;
 mod work;
@@ -146,10 +147,8 @@ async fn waits_for_late_body_and_keeps_connection() {
     fixture.scratch.close().await;
 }
 
-/// Returns the path of a goal whose first line names it.
-fn goal_path(text: &str) -> String {
-    let name = text.lines().next().unwrap().strip_prefix("-- goal:").unwrap();
-    format!("goals/{}.sql", name.trim())
+fn goal_path(name: &str) -> String {
+    format!("goals/{name}.sql")
 }
 
 /// Returns a loopback peer address.
@@ -166,10 +165,10 @@ fn public_key(number: u8) -> PublicKey {
 }
 
 impl ApiFixture {
-    /// Stores a revision with the built-in files and these goals, and follows the database from
-    /// then on.
-    async fn install(&mut self, texts: &[&str]) {
-        let files = texts.iter().map(|text| (goal_path(text), (*text).to_owned())).collect();
+    /// Stores a revision with the built-in files and these goals, given as name and text, and
+    /// follows the database from then on.
+    async fn install(&mut self, goals: &[(&str, &str)]) {
+        let files = goals.iter().map(|&(name, text)| (goal_path(name), text.to_owned())).collect();
         let admin = &mut self.api.admin;
         admin.definitions = trued_revisions::testing::install(&admin.db, files).await;
     }
@@ -187,15 +186,15 @@ impl ApiFixture {
     }
 
     /// Makes this the only goal, without a revision.
-    async fn declare(&mut self, text: &str) -> Goal {
-        let goal = self.parse(text);
+    async fn declare(&mut self, name: &str, text: &str) -> Goal {
+        let goal = self.parse(name, text);
         self.register(&goal.name, &goal.digest).await;
         self.api.admin.definitions = fixed_goals(&[&goal]);
         goal
     }
 
-    fn parse(&self, text: &str) -> Goal {
-        Goal::parse(goal_path(text).as_ref(), text, self.api.admin.source.engine()).unwrap()
+    fn parse(&self, name: &str, text: &str) -> Goal {
+        Goal::parse(goal_path(name).as_ref(), text, self.api.admin.source.engine()).unwrap()
     }
 
     /// Gives a goal its row in the database, as storing a revision does.

@@ -65,6 +65,7 @@ pub fn routes() -> Router<ApiState> {
         .route("/login", get(login::show))
         .route(security_headers::STYLE, get(security_headers::style))
         .route(security_headers::SCRIPT, get(security_headers::script))
+        .route(security_headers::EDITOR_SCRIPT, get(security_headers::editor_script))
         .route(security_headers::ICON, get(security_headers::icon));
     let action_routes = Router::new()
         .route("/fileservers/{name}/intent", post(fileserver::set_intent))

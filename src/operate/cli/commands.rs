@@ -26,6 +26,7 @@ mod policy;
 mod repair;
 mod repo;
 mod route;
+mod sql;
 mod ssh_key;
 mod status;
 mod token;
@@ -46,7 +47,7 @@ use trued_runtime::telemetry;
 const GROUPS: &[(&str, &[&str])] = &[
     (
         "Everyday commands",
-        &["status", "why", "repo", "fileserver", "goal", "plan", "apply", "backlog", "up"],
+        &["status", "why", "repo", "fileserver", "goal", "sql", "plan", "apply", "backlog", "up"],
     ),
     ("Monitor the fleet", &["top", "audit"]),
     ("Control repairs", &["policy", "exception", "repair", "attempts"]),
@@ -115,6 +116,11 @@ pub enum Command {
     /// A goal is removed by deleting its file NAME.sql and its fixture tests/NAME.toml, and
     /// applying the directory. To disable one, run `trued policy set goals.NAME.mode=observe`.
     Goal(goal::GoalCommand),
+    /// Run a read-only query, or list the views and their columns.
+    ///
+    /// A query can read what a goal can, for 30 seconds, and needs the role planner. :now is the
+    /// time in Unix milliseconds.
+    Sql(sql::SqlArgs),
     /// Show what a change of policy, or losing or adding fileservers, would do.
     ///
     /// Changes nothing. Exit code 1: a file is invalid; else 4: it needs an admin; else 3: repairs
@@ -246,6 +252,7 @@ pub async fn run(arguments: Arguments) -> anyhow::Result<Exit> {
         Command::Backup(args) => Box::pin(backup::run(&global, args)).await,
         Command::Fileserver(args) => fileserver::run(&global, args).await,
         Command::Goal(args) => goal::run(&global, args).await,
+        Command::Sql(args) => sql::run(&global, args).await,
         Command::Plan(args) => plan::run(&global, args).await,
         Command::Apply(args) => apply::run(&global, args).await,
         Command::Policy(args) => policy::run(&global, args).await,

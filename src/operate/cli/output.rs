@@ -8,6 +8,7 @@ use crate::args::OutputFormat;
 use crate::failure::Exit;
 use comfy_table::presets::NOTHING;
 use comfy_table::{ContentArrangement, Table};
+pub use formats::csv;
 use formats::{FlatTable, OrderedJson};
 use serde::Serialize;
 use std::io::{ErrorKind, Write};

@@ -346,6 +346,7 @@ async fn find_creation_obstacle(
         replication_factor,
         bytes: ByteSize::ZERO,
         labels: Labels::default(),
+        parent_id: None,
         preferred: BTreeSet::new(),
         shared_bytes: ByteSize::ZERO,
     };

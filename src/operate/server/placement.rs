@@ -76,12 +76,7 @@ impl RuledPlacement {
         fileservers: &[Fileserver],
     ) -> RuleResult {
         match self.query(rule, repository).await {
-            Ok(forbidden) => RuleResult {
-                goal: rule.name.clone(),
-                is_strict: rule.is_strict,
-                forbidden: Arc::new(forbidden),
-                error: None,
-            },
+            Ok(forbidden) => rule.rule_result(Ok(Arc::new(forbidden))),
             Err(error) => failed(&rule.name, rule.is_strict, error.into(), fileservers),
         }
     }
@@ -111,6 +106,7 @@ fn failed(goal: &str, is_strict: bool, error: Arc<str>, fileservers: &[Fileserve
     RuleResult {
         goal: goal.to_owned(),
         is_strict,
+        is_relational: false,
         forbidden: Arc::new(forbidden),
         error: Some(error),
     }

@@ -246,7 +246,8 @@ async fn decide(
     let load_fleet = load_fleet_view(shared, fileservers, &selected, running, &mut state.outflow);
     let (fleet, started) = tokio::try_join!(load_fleet, state.starts.counts(db, now))?;
     let recent_sources = state.recent_sources.counts(Instant::now());
-    let fleet = FleetView { recent_sources, rule_results, ..fleet };
+    let mut fleet = FleetView { recent_sources, rule_results, ..fleet };
+    let selected = state.rules.relational.admit(shared, &mut fleet, selected);
     let Screened { unblocked: ready, held } =
         hold_blocked(shared, selected, &fleet, breakers).await?;
     if ready.is_empty() {
@@ -264,7 +265,8 @@ async fn decide(
         now,
         seed: shared.rng.next(),
     };
-    let decisions = group_decisions(schedule(&input), &ready);
+    let decisions = state.rules.relational.withhold(shared, &input, schedule(&input));
+    let decisions = group_decisions(decisions, &ready);
     let stored = store_decisions(shared, state, &budgets, decisions, &fleet, now).await?;
     Ok(RoundStats { considered, deferred: stored.deferred + held, ..stored })
 }

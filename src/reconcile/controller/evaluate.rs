@@ -2,14 +2,15 @@
 //!
 //! A failing or slow goal does not affect the others. Evaluations of one goal never overlap: its
 //! task runs them sequentially, and a lease excludes other controllers. A scheduled run that falls
-//! due during an evaluation is skipped and counted.
+//! due during an evaluation is skipped and counted. The operator's goals also rest between
+//! evaluations; see [`pacing`].
 
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{Notify, OwnedSemaphorePermit};
 use tokio::task::{Id, JoinSet};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -20,17 +21,20 @@ use trued_goals::{Goal, overrides};
 use trued_model::Timestamp;
 use trued_model::goal::{GoalState, GoalStatus};
 use trued_revisions::Definitions;
+use trued_revisions::pacing::{self, Pacing};
 
 use crate::ControllerContext;
 use crate::lease::LeaderLease;
 use crate::metrics::add;
 use candidate_set::CandidateRefresher;
 use one_goal::{EvaluationRequest, EvaluationResult};
+use slots::{EvaluationSlots, SlotClass};
 
 pub(crate) mod background_scan;
 pub(crate) mod candidate_set;
 pub(crate) mod flood;
 pub(crate) mod one_goal;
+mod slots;
 pub(crate) mod triggers;
 
 /// Time after which another controller takes over a goal from one that died while evaluating it.
@@ -51,7 +55,7 @@ const LEASE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 struct Evaluator {
     shared: Arc<ControllerContext>,
     candidates: CandidateRefresher,
-    permits: Arc<Semaphore>,
+    slots: EvaluationSlots,
     cooldowns: TaskTracker,
 }
 
@@ -89,7 +93,7 @@ struct GoalTask {
 pub(super) async fn run(shared: Arc<ControllerContext>, stop: CancellationToken) {
     let evaluator = Arc::new(Evaluator {
         candidates: CandidateRefresher::new(Arc::clone(&shared)),
-        permits: Arc::new(Semaphore::new(shared.settings.goals.concurrency.max(1))),
+        slots: EvaluationSlots::new(shared.settings.goals.concurrency.max(1)),
         cooldowns: TaskTracker::new(),
         shared: Arc::clone(&shared),
     });
@@ -195,18 +199,22 @@ impl Evaluator {
             let digest = overrides::effective_digest(&goal);
             let early_at =
                 is_changed(&digest, status.as_ref(), last_digest.as_deref()).then_some(now);
-            let at = next_run_at(previous, status.as_ref(), early_at, due, now);
-            let wait = at.since(now);
-
             let timer_cause = match previous {
                 PreviousRun::Missed { cause, .. } => cause,
                 PreviousRun::None | PreviousRun::Completed => RunCause::Due,
             };
+            let rested_at = match timer_cause {
+                RunCause::Due => self.rests_until(&name, now).await,
+                RunCause::Requested => now,
+            };
+            let at = next_run_at(previous, status.as_ref(), early_at, due, now).max(rested_at);
+            let wait = at.since(now);
+
             let cause = tokio::select! {
                 () = stop.cancelled() => break,
                 () = wake.notified() => RunCause::Requested,
                 () = tokio::time::sleep(wait) => timer_cause,
-                () = self.triggered(&goal, status.as_ref(), debounce_until) => {
+                () = self.triggered(&goal, status.as_ref(), debounce_until.max(rested_at)) => {
                     RunCause::Due
                 }
                 // The schedule may have changed.
@@ -214,13 +222,24 @@ impl Evaluator {
             };
 
             let Some(goal) = self.goal(&name) else { break };
-            let run = self.run_once(&goal, due, cause, status.as_ref(), &mut lease);
-            let Some(elapsed) = stop.run_until_cancelled(Box::pin(run)).await else { break };
+            let class = self.slot_class(&goal, status.as_ref());
+            let run = self.run_once(&goal, class, due, cause, status.as_ref(), &mut lease);
+            let elapsed = tokio::select! {
+                () = stop.cancelled() => break,
+                elapsed = Box::pin(run) => elapsed,
+                // The result would be discarded, and the edit may be the fix for a slow query.
+                () = self.edited(&goal), if class != SlotClass::BuiltIn => {
+                    previous = PreviousRun::Missed { cause, retry_at: self.shared.now() };
+                    continue;
+                }
+            };
             lease.release().await;
 
             debounce_until = self.shared.now() + elapsed.map_or(RETRY_DELAY, triggers::debounce);
             if elapsed.is_some() {
-                self.count_skipped(&goal, at, previous);
+                if class == SlotClass::BuiltIn {
+                    self.count_skipped(&goal, at, previous);
+                }
                 previous = PreviousRun::Completed;
                 status = self.load_status(&name).await.or(status);
                 last_digest = Some(overrides::effective_digest(&goal));
@@ -229,6 +248,40 @@ impl Evaluator {
             }
         }
         lease.release().await;
+    }
+
+    /// Returns the time before which only a request evaluates the goal.
+    async fn rests_until(&self, name: &str, now: Timestamp) -> Timestamp {
+        let definitions = self.shared.definitions.current();
+        if definitions.is_builtin(name) {
+            return now;
+        }
+        let Ok(states) = trued_db::goals::states(&self.shared.database).await else {
+            return now + RETRY_DELAY;
+        };
+        let own = states.iter().find(|row| row.goal == name);
+        own.map_or(now, |own| Pacing::new(&definitions, &states).rests_until(own, now))
+    }
+
+    fn slot_class(&self, goal: &Goal, status: Option<&GoalStatus>) -> SlotClass {
+        let digest = Some(overrides::effective_digest(goal));
+        if self.shared.definitions.current().is_builtin(&goal.name) {
+            SlotClass::BuiltIn
+        } else if status.is_some_and(|last| last.digest == digest && pacing::is_expensive(last)) {
+            SlotClass::Expensive
+        } else {
+            SlotClass::Cheap
+        }
+    }
+
+    /// Waits until a revision replaces this version of the goal.
+    async fn edited(&self, goal: &Goal) {
+        let mut changes = self.shared.definitions.subscribe();
+        let digest = overrides::effective_digest(goal);
+        while self.goal(&goal.name).is_some_and(|new| overrides::effective_digest(&new) == digest) {
+            // The sender lives as long as `self`.
+            let _ = changes.changed().await;
+        }
     }
 
     /// Waits until one of the goal's events has occurred and the debounce has passed.
@@ -250,6 +303,7 @@ impl Evaluator {
     async fn run_once(
         &self,
         goal: &Goal,
+        class: SlotClass,
         due: NextRun,
         cause: RunCause,
         status: Option<&GoalStatus>,
@@ -264,9 +318,10 @@ impl Evaluator {
         }
 
         let after_lease = self.load_status(&goal.name).await;
-        // Another controller may have evaluated an earlier version, which does not count.
-        let digest = overrides::effective_digest(goal);
-        let is_current = |status: Option<&GoalStatus>| !is_changed(&digest, status, None);
+        // Another controller may have evaluated an earlier version, which does not count. An edit
+        // clears the duration.
+        let is_current =
+            |status: Option<&GoalStatus>| status.is_some_and(|last| last.duration_ms.is_some());
         if cause == RunCause::Due
             && is_current(after_lease.as_ref())
             && already_evaluated(after_lease.as_ref(), status, due, self.shared.now())
@@ -274,7 +329,7 @@ impl Evaluator {
             return Some(Duration::ZERO);
         }
 
-        let permit = Arc::clone(&self.permits).acquire_owned().await.ok()?;
+        let mut permit = self.slots.acquire(class).await?;
         // Under backpressure the permit may take longer than the lease, and another controller may
         // have run the goal.
         if !lease.ensure_held().await {
@@ -305,16 +360,23 @@ impl Evaluator {
             .is_some_and(|before| self.shared.events.borrow().is_pending(goal, before));
         let period =
             if cause == RunCause::Requested || triggered { Duration::ZERO } else { due.period };
-        let request = EvaluationRequest { goal, period, before };
+        let is_early = cause == RunCause::Due && triggered && self.shared.now() < due.at;
+        let grace = if is_early { triggers::grace(goal) } else { Duration::ZERO };
+        let request = EvaluationRequest { goal, period, grace, before };
         let start = Instant::now();
         // Boxed because the future is large and is moved.
         let work = one_goal::evaluate(&self.shared, &self.candidates, request).boxed();
-        let Some(result) = lease.run_while_held(work).await else {
+        let Some(result) = lease.run_while_held(self.slots.run(class, &mut permit, work)).await
+        else {
             tracing::warn!(goal.name, "lease lost; abandoning the evaluation");
             return None;
         };
 
         self.start_cooldown(permit, start.elapsed());
+        let Some(result) = result else {
+            let again = self.run_once(goal, SlotClass::Expensive, due, cause, status, lease);
+            return Box::pin(again).await;
+        };
         let took_place = !matches!(result, EvaluationResult::DatabaseDown);
         took_place.then(|| start.elapsed())
     }

@@ -40,7 +40,8 @@ settings_section! {
         #[format(positive_duration())]
         poll_interval: Duration = Duration::from_secs(5),
 
-        /// Goals that one controller evaluates concurrently. Each uses its own database session.
+        /// Built-in goals that one controller evaluates concurrently. Your own goals have four
+        /// further slots. Each evaluation uses its own database session.
         #[format(count(1..=64))]
         concurrency: usize = 4,
     }

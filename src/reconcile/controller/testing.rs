@@ -78,6 +78,8 @@ pub(super) struct ControllerFixture {
     scratch: ScratchDatabase,
     /// The built-in repairs and the goals that the test wrote.
     files: Mutex<DefinitionFiles>,
+    /// Files that are stored as the operator's, whose goals are paced.
+    pub(super) operator: DefinitionFiles,
     agents: BTreeMap<String, StatusAgent>,
     pub(super) ids: Vec<FileserverId>,
     pub(super) trigger: ReconcileTrigger,
@@ -85,6 +87,8 @@ pub(super) struct ControllerFixture {
     running: JoinSet<()>,
     /// Repair definitions for the controllers.
     pub(super) repairs: RepairSet,
+    /// Lowers the number of findings that each goal stores.
+    pub(super) max_rows: Option<u64>,
 }
 
 /// Settings with short intervals.
@@ -127,7 +131,19 @@ pub(super) async fn setup(scratch: ScratchDatabase, count: u8) -> ControllerFixt
     let trigger = ReconcileTrigger::new();
     let metrics = Arc::new(ControllerMetrics::default());
     let repairs = trued_planner::library::shipped().unwrap();
-    ControllerFixture { scratch, files, agents, ids, trigger, metrics, running, repairs }
+    let operator = DefinitionFiles::new();
+    ControllerFixture {
+        scratch,
+        files,
+        operator,
+        agents,
+        ids,
+        trigger,
+        metrics,
+        running,
+        repairs,
+        max_rows: None,
+    }
 }
 
 impl ControllerFixture {
@@ -148,7 +164,7 @@ impl ControllerFixture {
     /// run too.
     pub(super) async fn apply(&self) -> ActiveDefinitions {
         let builtin = self.files.lock().clone();
-        let files = RevisionFiles { builtin, operator: DefinitionFiles::new() };
+        let files = RevisionFiles { builtin, operator: self.operator.clone() };
         trued_revisions::testing::install_files(self.db(), files).await
     }
 
@@ -231,11 +247,14 @@ impl ControllerFixture {
         let source = GoalEvaluator::new(self.scratch.url()).unwrap();
         let mut definitions = self.apply().await;
         let stored = definitions.current();
-        // No file describes repairs that a test changed in memory.
-        if stored.repairs.by_name != self.repairs.by_name {
+        // No file describes what a test changed in memory.
+        if stored.repairs.by_name != self.repairs.by_name || self.max_rows.is_some() {
             let files = stored.files.clone();
             let mut changed = Definitions::parse(stored.revision, files, source.engine());
             changed.repairs = Arc::new(self.repairs.clone());
+            for goal in changed.goals.values_mut().map(Arc::make_mut) {
+                goal.max_rows = self.max_rows.unwrap_or(goal.max_rows);
+            }
             definitions = ActiveDefinitions::fixed(changed);
         }
         Controller {

@@ -39,15 +39,15 @@ mod edits;
 mod escalation;
 mod floods;
 mod notifications;
+mod pacing;
 mod placement_rules;
 mod replication_factor;
+mod rule_shapes;
 mod traffic;
 mod windows;
 
 const MISSING_REPLICAS_GOAL: &str = "\
--- goal: copies-suffice
 -- summary: Every repository has its copies.
--- subject: repository
 -- repair: re-replicate
 -- schedule: * * * * * *
 -- breaker: none
@@ -59,9 +59,7 @@ SELECT p.id AS repository_id, p.replication_factor
 ";
 
 const ALWAYS_MET_GOAL: &str = "\
--- goal: nothing-is-wrong
 -- summary: Nothing is wrong.
--- subject: key
 -- schedule: * * * * * *
 
 SELECT 'x' AS key WHERE 1 = 0
@@ -401,9 +399,10 @@ on_each_engine! {
 
     async fn finding_count_is_exact_beyond_max_rows(scratch) {
         let mut fixture = setup(scratch, 1).await;
+        fixture.max_rows = Some(3);
         fixture.write_goal(
             "nothing-is-wrong",
-            &ALWAYS_MET_GOAL.replace("-- schedule", "-- max-rows: 3\n-- schedule").replace(
+            &ALWAYS_MET_GOAL.replace(
                 "SELECT 'x' AS key WHERE 1 = 0",
                 r"WITH RECURSIVE n (i) AS (
                     SELECT 1
@@ -526,20 +525,15 @@ on_each_engine! {
         stop.cancel();
     }
 
-    async fn goal_is_off_while_its_population_has_no_row(scratch) {
+    async fn goal_is_off_without_the_feature_that_it_requires(scratch) {
         let mut fixture = setup(scratch, 1).await;
-        let header = "-- population: SELECT NULLIF(length(lfs_store), 0) FROM fleet_settings \
-                      WHERE lfs_store IS NOT NULL\n-- subject:";
-        let goal = ALWAYS_MET_GOAL.replace("-- subject:", header);
-        let violated = "FROM fleet_settings WHERE lfs_suspect_since = 7";
-        fixture.write_goal("nothing-is-wrong", &goal.replace("WHERE 1 = 0", violated));
+        let goal = format!("-- requires: lfs\n{ALWAYS_MET_GOAL}");
+        fixture.write_goal("nothing-is-wrong", &goal.replace("1 = 0", "1 = 1"));
         let stop = fixture.run(fast_settings()).await;
         for (change, expected) in [
             ("UPDATE fleet_settings SET lfs_store = NULL", GoalState::Off),
-            ("UPDATE fleet_settings SET lfs_store = ''", GoalState::Unknown),
-            ("UPDATE fleet_settings SET lfs_store = 'a'", GoalState::Met),
+            ("UPDATE fleet_settings SET lfs_store = 'a'", GoalState::Unmet),
             ("UPDATE fleet_settings SET lfs_store = NULL", GoalState::Off),
-            ("UPDATE fleet_settings SET lfs_suspect_since = 7", GoalState::Unknown),
         ] {
             fixture.execute(change).await;
             fixture
@@ -551,11 +545,30 @@ on_each_engine! {
         stop.cancel();
     }
 
+    async fn population_may_drop_to_zero_with_the_last_repository(scratch) {
+        let mut fixture = setup(scratch, 1).await;
+        let goal = ALWAYS_MET_GOAL.replace("'x' AS key", "1 AS repository_id");
+        fixture.write_goal("nothing-is-wrong", &goal);
+        fixture.repository("a/b", 1, 1).await;
+        let stop = fixture.run(fast_settings()).await;
+        for count in [1, 0] {
+            fixture
+                .wait_until("the stored population", async |fixture| {
+                    goals::population(fixture.db(), "nothing-is-wrong").await.unwrap()
+                        == Some(count)
+                })
+                .await;
+            fixture.execute("UPDATE repositories SET removed_at = 1").await;
+            fixture.execute("UPDATE counters SET value = 0 WHERE name = 'repositories'").await;
+        }
+        stop.cancel();
+    }
+
     async fn goal_with_emptied_population_is_unknown(scratch) {
         let mut fixture = setup(scratch, 1).await;
         fixture.write_goal(
             "nothing-is-wrong",
-            &ALWAYS_MET_GOAL.replace("-- subject:", "-- population: repositories\n-- subject:"),
+            &ALWAYS_MET_GOAL.replace("'x' AS key", "1 AS repository_id"),
         );
         fixture.repository("a/b", 1, 1).await;
         let stop = fixture.run(fast_settings()).await;
@@ -569,6 +582,8 @@ on_each_engine! {
                 goals::population(fixture.db(), "nothing-is-wrong").await.unwrap() == Some(1)
             })
             .await;
+        fixture.execute("DELETE FROM replicas").await;
+        fixture.execute("DELETE FROM repositories").await;
         let count = "UPDATE counters SET value = 0 WHERE name = 'repositories' RETURNING value";
         assert_eq!(fixture.query_i64(count).await, 0);
         fixture

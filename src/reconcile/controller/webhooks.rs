@@ -132,7 +132,7 @@ impl WebhookDispatcher {
                     let definitions = self.definitions.current();
                     for event in events {
                         let goal = event.goal.as_ref().and_then(|name| definitions.goals.get(name));
-                        let severity = goal.map(|goal| goal.severity);
+                        let severity = goal.map(|goal| goal.severity.level());
                         let event = FleetEvent { severity, ..event };
                         for queue in queues {
                             queue.enqueue(&event);

@@ -128,15 +128,14 @@ mod tests {
 
     /// Operators edit these files. Definitions and query tuning belong in the views.
     #[test]
-    fn builtin_goals_are_short_and_have_no_recheck() {
+    fn builtin_goals_are_short() {
         for goal in builtin_goals(SqlEngine::Sqlite).unwrap() {
             let name = &goal.name;
             let lines = || goal.text.lines();
             let is_sql = |line: &&str| !line.is_empty() && !line.starts_with("--");
             let sql_lines = lines().map(str::trim).filter(is_sql).count();
-            assert!(sql_lines <= 15, "{name} has {sql_lines} lines of SQL");
+            assert!(sql_lines <= 18, "{name} has {sql_lines} lines of SQL");
             assert_eq!(lines().find(|line| line.chars().count() > 100), None, "{name}");
-            assert!(goal.recheck.is_none(), "{name} has a recheck header");
         }
     }
 

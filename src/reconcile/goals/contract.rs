@@ -63,11 +63,61 @@ pub const fn subject_columns(kind: SubjectKind) -> &'static [&'static str] {
         SubjectKind::Repository => &["repository_id"],
         SubjectKind::Replica => &["repository_id", "fileserver_id"],
         SubjectKind::Fileserver => &["fileserver_id"],
+        SubjectKind::Owner => &["owner"],
         SubjectKind::Key => &["key"],
     }
 }
 
-const OPTIONAL_COLUMNS: [(&str, ColumnType); 7] = [
+/// Tells the writer of a query what to return for a subject.
+pub(crate) const fn subject_hint(kind: SubjectKind) -> &'static str {
+    match kind {
+        SubjectKind::Repository => "repository_id without fileserver_id",
+        SubjectKind::Replica => "repository_id and fileserver_id",
+        SubjectKind::Fileserver => "fileserver_id without repository_id",
+        SubjectKind::Owner => "owner without an ID or name",
+        SubjectKind::Key => "key without repository_id or fileserver_id",
+    }
+}
+
+/// The columns on which [`subject_of`] depends.
+pub(crate) const IDENTIFYING_COLUMNS: [&str; 7] =
+    ["repository_id", "fileserver_id", "key", "owner", "id", "name", "repository"];
+
+/// Returns the subject that a row's columns identify.
+pub(crate) fn subject_of(has: impl Fn(&str) -> bool) -> Option<SubjectKind> {
+    match (has("repository_id"), has("fileserver_id")) {
+        (true, true) => Some(SubjectKind::Replica),
+        (true, false) => Some(SubjectKind::Repository),
+        (false, true) => Some(SubjectKind::Fileserver),
+        _ if has("key") => Some(SubjectKind::Key),
+        // Such a row is about something that has an owner, and not about the owner.
+        _ if has("id") || has("name") || has("repository") => None,
+        _ => has("owner").then_some(SubjectKind::Owner),
+    }
+}
+
+/// Returns the name of a contract column in lower case, and any other name unchanged. SQLite
+/// ignores the case of names but reports it.
+pub(crate) fn canonical_name(name: &str) -> &str {
+    let optional = OPTIONAL_COLUMNS.iter().map(|(name, _)| *name);
+    let mut known = IDENTIFYING_COLUMNS.into_iter().chain(optional);
+    known.find(|known| known.eq_ignore_ascii_case(name)).unwrap_or(name)
+}
+
+/// Checks that the engine's columns identify the subject that was derived from the query's text.
+pub fn check_subject(
+    derived: Option<SubjectKind>,
+    columns: &[Column],
+) -> Result<(), ContractError> {
+    if subject_of(|name| columns.iter().any(|column| column.name == name)) == derived {
+        return Ok(());
+    }
+    let problem = "the SELECT list does not show which subject the query returns";
+    let hint = "list the columns, and name each expression, as in `… AS repository_id`";
+    Err(ContractError::new(problem, COLUMN, hint, None))
+}
+
+static OPTIONAL_COLUMNS: [(&str, ColumnType); 7] = [
     (DESIRED_REPLICAS, ColumnType::Number),
     ("priority", ColumnType::Number),
     ("reason", ColumnType::Text),
@@ -94,6 +144,17 @@ impl ContractError {
 
 /// Checks a query's columns against the contract.
 pub fn check(kind: SubjectKind, columns: &[Column]) -> Result<(), ContractError> {
+    let is_named = matches!(kind, SubjectKind::Key | SubjectKind::Owner);
+    let subject_type = if is_named { ColumnType::Text } else { ColumnType::Number };
+    for name in subject_columns(kind) {
+        require_column(kind, name, columns)?;
+        check_type(columns, name, &subject_type)?;
+    }
+    check_other_columns(columns)
+}
+
+/// Checks the part of the contract that does not depend on the subject.
+pub fn check_other_columns(columns: &[Column]) -> Result<(), ContractError> {
     if columns.len() > MAX_COLUMNS {
         let message = format!("{} columns exceed the limit of {MAX_COLUMNS}", columns.len());
         let hint = "return only the columns that operators need";
@@ -107,10 +168,9 @@ pub fn check(kind: SubjectKind, columns: &[Column]) -> Result<(), ContractError>
         }
     }
 
-    let subject_type = if kind == SubjectKind::Key { ColumnType::Text } else { ColumnType::Number };
-    for name in subject_columns(kind) {
-        require_column(kind, name, columns)?;
-        check_type(columns, name, &subject_type)?;
+    // A typo in one of these would change the subject.
+    for name in subject_columns(SubjectKind::Replica) {
+        check_misspelling(columns, name)?;
     }
     for (name, expected) in &OPTIONAL_COLUMNS {
         check_type(columns, name, expected)?;
@@ -130,17 +190,8 @@ fn require_column(kind: SubjectKind, name: &str, columns: &[Column]) -> Result<(
         None => missing_column_hint(kind, name, columns),
     };
 
-    // With only one of a replica's two columns, the goal may have the wrong subject kind.
-    let is_subject = |column: &Column| subject_columns(kind).contains(&column.name.as_str());
-    let subject_hint = if kind == SubjectKind::Replica && columns.iter().any(is_subject) {
-        let other = if name == "fileserver_id" { "repository" } else { "fileserver" };
-        format!(" (if each row is a {other}, write `subject: {other}`)")
-    } else {
-        String::new()
-    };
-
     let message = format!("column \"{name}\" is missing");
-    let hint = format!("a {kind} goal must return this column{detail}{subject_hint}");
+    let hint = format!("this goal must return this column{detail}");
     Err(ContractError::new(&message, COLUMN, &hint, near))
 }
 
@@ -201,7 +252,8 @@ fn check_misspelling(columns: &[Column], name: &str) -> Result<(), ContractError
     if columns.iter().any(|column| column.name == name) {
         return Ok(());
     }
-    match columns.iter().find(|column| strsim::osa_distance(&column.name, name) == 1) {
+    let is_typo = |given: &str| strsim::osa_distance(given, name) == 1 && !given.ends_with("_ids");
+    match columns.iter().find(|column| is_typo(&column.name)) {
         Some(column) => {
             let message = format!("unrecognized column \"{}\"", column.name);
             let hint = format!("did you mean \"{name}\"?");
@@ -299,15 +351,25 @@ fn take_subject(
             Subject::Replica(RepositoryId(id("repository_id")?), FileserverId(id("fileserver_id")?))
         }
         SubjectKind::Fileserver => Subject::Fileserver(FileserverId(id("fileserver_id")?)),
-        SubjectKind::Key => {
-            let key = take_text(row, "key", cells)?.ok_or_else(|| null_value_error(row, "key"))?;
-            if key.is_empty() || key.len() > MAX_KEY {
-                let problem = format!("is empty or longer than {MAX_KEY} bytes");
-                return Err(column_error(row, "key", &problem, VALUE, "return a short name"));
+        SubjectKind::Owner => {
+            let owner = take_name(row, "owner", cells)?;
+            if owner.contains('/') {
+                let hint = "return the column `owner`, or `repository_id` for one repository";
+                return Err(column_error(row, "owner", "contains a slash", VALUE, hint));
             }
-            Subject::Key(key)
+            Subject::Owner(owner)
         }
+        SubjectKind::Key => Subject::Key(take_name(row, "key", cells)?),
     })
+}
+
+fn take_name(row: u64, column: &str, cells: &mut Cells<'_>) -> Result<String, ContractError> {
+    let name = take_text(row, column, cells)?.ok_or_else(|| null_value_error(row, column))?;
+    if name.is_empty() || name.len() > MAX_KEY {
+        let problem = format!("is empty or longer than {MAX_KEY} bytes");
+        return Err(column_error(row, column, &problem, VALUE, "return a short name"));
+    }
+    Ok(name)
 }
 
 fn integer_value(row: u64, name: &str, value: Option<Value>) -> Result<Option<i64>, ContractError> {
@@ -372,6 +434,13 @@ mod tests {
             .iter()
             .map(|(name, value)| (name.as_str(), value.clone()))
             .collect()
+    }
+
+    #[test]
+    fn name_of_a_repository_is_not_an_owner() {
+        let parse = |owner| parse_row(SubjectKind::Owner, 1, vec![("owner", json!(owner))]);
+        assert_eq!(parse("acme").unwrap().subject, Subject::Owner("acme".into()));
+        assert!(parse("acme/site").unwrap_err().message.contains("contains a slash"));
     }
 
     #[test]

@@ -11,45 +11,53 @@ use std::time::Duration;
 
 use trued_model::Timestamp;
 use trued_model::finding::{Deferral, STALLED_AFTER};
-use trued_model::goal::{GoalEvent, GoalHealthCode, GoalMode, Severity, SubjectKind};
+use trued_model::goal::{GoalEvent, GoalMode, Severity, SubjectKind};
 use trued_model::id::FileserverId;
 use trued_model::placement::RuleResult;
 use trued_model::window::Window;
 
-use super::SqlEngine;
 use super::diagnostic::{Diagnostic, GoalFileError};
 use super::header::{self, is_valid_param_name};
+use super::rule::{self, RuleShape};
 use super::sql::{self, GoalQuery};
 use super::sqlstate::{HEADER, LIMIT, SYNTAX};
 use super::value::{ParamValue, humanize};
+use super::{SqlEngine, contract};
 
 pub use batch::{Batch, SortKey};
 pub use breaker::BreakerSetting;
 pub use budget::Budget;
-use header_values::{HeaderValues, parse_integer};
-pub use reason::ReasonTemplate;
+use header_values::HeaderValues;
 
+mod ad_hoc;
 mod batch;
 mod breaker;
 mod budget;
+mod derived;
 mod header_values;
-mod reason;
+mod subject;
 
 /// Maximum size of a goal file in bytes.
 pub const MAX_FILE_BYTES: usize = 256 * 1024;
 
 const MAX_NAME_LEN: usize = 100;
-const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
-const DEFAULT_MAX_ROWS: u64 = 500_000;
+const MAX_ROWS: u64 = 500_000;
 
 /// Parameters available in every query: the evaluation time and the goal's own name.
 const BUILTIN_PARAMS: [&str; 2] = ["now", "goal"];
 
-/// Extra parameters available in `recheck`. They identify the subject being rechecked.
-pub const SUBJECT_PARAMS: [&str; 4] = ["subject", "repository_id", "fileserver_id", "key"];
+/// The summary of a goal whose file has none.
+pub const DEFAULT_SUMMARY: &str = "The query returns no rows.";
+
+/// The names that the view `features` can contain.
+const FEATURES: [&str; 5] = ["backups", "lfs", "mirrors", "webhooks", "zones"];
+
+/// Views that contain only candidates, which are refreshed before a goal reads them.
+const CANDIDATE_VIEWS: [&str; 3] = ["candidate_redundancy", "candidates", "surplus_replicas"];
 
 /// A parsed and syntactically checked goal.
 #[derive(Debug, Clone, PartialEq)]
+#[allow(clippy::struct_excessive_bools, reason = "the properties are independent")]
 pub struct Goal {
     /// Goal name, equal to the file stem.
     pub name: String,
@@ -57,12 +65,14 @@ pub struct Goal {
     pub summary: String,
     /// The kind of subject that each row describes.
     pub subject: SubjectKind,
+    /// Whether the query returns the subject's columns. If not, each row gets a derived key.
+    pub names_subject: bool,
     /// How the engine interprets the rows.
     pub kind: GoalKind,
     /// Whether this is a placement rule that no copy may break, not even that of a last replica.
     pub is_strict: bool,
-    /// The reason for rows that return none.
-    pub reason: Option<ReasonTemplate>,
+    /// How the query of a placement rule reads `placements`.
+    pub shape: RuleShape,
     /// The limit on rows per evaluation, if any.
     pub batch: Option<Batch>,
     /// Name of the repair. If `None`, findings are only listed.
@@ -78,22 +88,18 @@ pub struct Goal {
     pub max_rows: u64,
     /// Whether findings are repaired or only observed.
     pub mode: GoalMode,
-    /// Number of consecutive evaluations that must report a finding before its repair starts.
-    pub min_consecutive: u32,
     /// Whether findings use the priority class for last replicas.
     pub last_replicas: bool,
     /// Severity shown to operators and used in alerts.
     pub severity: Severity,
-    /// Health code that is raised while the goal has findings.
-    pub health: Option<GoalHealthCode>,
     /// Whether all violations are within the candidate set.
     pub candidates_only: bool,
     /// Number of unexplained findings above which new repairs are blocked.
     pub circuit_breaker: BreakerSetting,
     /// How many subjects a destructive repair may affect per day without a confirmation.
     pub budget: Budget,
-    /// How to count the subjects that an evaluation covers.
-    pub population: Option<Population>,
+    /// The feature without which the goal is off.
+    pub requires: Option<&'static str>,
     /// Parameter values by name.
     pub params: BTreeMap<String, ParamValue>,
     /// Overridden parameter values, as written in the override.
@@ -103,8 +109,6 @@ pub struct Goal {
     pub sql: String,
     /// The query as sent to the engine.
     pub query: GoalQuery,
-    /// Custom query for rechecking a single subject.
-    pub recheck: Option<GoalQuery>,
     /// Full text of the file, used to compute error positions.
     pub text: Arc<str>,
     /// BLAKE3 hash of the file, in hexadecimal.
@@ -121,19 +125,9 @@ pub enum GoalKind {
     /// Each row is a disk in a pool. The planner selects replicas to move off the overfull ones,
     /// and those replicas are the violations.
     Balance,
+    /// Each row is an owner or repository that may not grow while its finding is open.
+    StorageLimit,
 }
-
-/// The source of the number of subjects that an evaluation covers.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Population {
-    /// A maintained counter: `repositories`, `replicas` or `fileservers`.
-    Counter(&'static str),
-    /// A query that returns one number.
-    Query(GoalQuery),
-}
-
-/// The maintained counters that `population` can name.
-pub const COUNTERS: [&str; 3] = ["repositories", "replicas", "fileservers"];
 
 impl Goal {
     /// Parses a goal file for one engine. `path` provides the goal's name and appears in errors.
@@ -147,23 +141,15 @@ impl Goal {
         self.window.as_ref().filter(|_| repairs)?.deferral(now)
     }
 
-    /// Returns the `health` header. Without one, findings are routine work while they wait for the
-    /// window, and until repairs have had time to make progress in it.
-    pub fn health_at(&self, now: Timestamp) -> Option<GoalHealthCode> {
+    /// Returns the severity at a time. Unless they raise a health code, findings are routine work
+    /// while they wait for the window, and until repairs have had time to make progress in it.
+    pub fn severity_at(&self, now: Timestamp) -> Severity {
         let is_waiting =
             [now, now - STALLED_AFTER].into_iter().any(|at| self.window_deferral(at).is_some());
-        self.health.or(is_waiting.then_some(GoalHealthCode::Routine))
-    }
-
-    /// Returns all queries of the goal, the main one first.
-    pub fn queries(&self) -> impl Iterator<Item = &GoalQuery> {
-        std::iter::once(&self.query).chain(&self.recheck).chain(self.population_query())
-    }
-
-    pub const fn population_query(&self) -> Option<&GoalQuery> {
-        match &self.population {
-            Some(Population::Query(query)) => Some(query),
-            _ => None,
+        if is_waiting && !self.severity.is_health_code() {
+            Severity::Routine
+        } else {
+            self.severity
         }
     }
 
@@ -175,7 +161,12 @@ impl Goal {
     /// Whether a single subject can be rechecked. The moves of a balance goal cannot, because each
     /// queued move already counts as done and would make itself appear unnecessary.
     pub fn has_recheck(&self) -> bool {
-        self.kind != GoalKind::Balance
+        self.names_subject && self.kind != GoalKind::Balance
+    }
+
+    /// Whether the subjects of the goal's findings may not grow.
+    pub fn is_enforced_storage_limit(&self) -> bool {
+        self.kind == GoalKind::StorageLimit && self.mode == GoalMode::Repair
     }
 
     /// Whether the goal restricts where new replicas go. A rule that only observes does not.
@@ -192,6 +183,7 @@ impl Goal {
         RuleResult {
             goal: self.name.clone(),
             is_strict: self.is_strict,
+            is_relational: self.is_relational(),
             error: forbidden.as_ref().err().cloned(),
             forbidden: forbidden.unwrap_or_default(),
         }
@@ -250,6 +242,13 @@ pub(super) fn too_long_error() -> Diagnostic {
     Diagnostic::with_code(0, &message, LIMIT, "shorten the goal")
 }
 
+fn name_of(path: &Path) -> Result<String, Diagnostic> {
+    let name = stem(path).map(|(name, _)| name).filter(|name| is_valid_name(name));
+    let message =
+        "invalid goal name: call the file NAME.sql, with lower case letters, digits and -";
+    name.map(str::to_owned).ok_or_else(|| Diagnostic::new(0, message))
+}
+
 fn parse_goal(path: &Path, text: &str, engine: SqlEngine) -> Result<Goal, Diagnostic> {
     if text.len() > MAX_FILE_BYTES {
         return Err(too_long_error());
@@ -262,51 +261,58 @@ fn parse_goal(path: &Path, text: &str, engine: SqlEngine) -> Result<Goal, Diagno
     let or_truncated = |error| prefer_truncation_error(text, error);
     let header = header::read(text).map_err(or_truncated)?;
     let keys = HeaderValues::new(&header.lines);
-    let name = keys.name(path).map_err(or_truncated)?;
+    let name = name_of(path)?;
     let params = keys.params().map_err(or_truncated)?;
-    let known = bindable_names(&params, &[]);
+    let known = bindable_names(&params);
     let query = sql::parse_query(text, header.end, engine, &known)?;
     check_complete(text)?;
 
-    let repair =
-        keys.find("repair").filter(|line| line.value != "none").map(|line| line.value.to_owned());
-    let subject = keys.required_word("subject", SubjectKind::ALL, SubjectKind::as_str)?;
+    let kinds = ["plain", "placement", "strict-placement", "balance", "storage-limit"];
+    let written_kind = keys.one_of("kind", &kinds)?;
+    let (kind, default_repair) = match written_kind {
+        Some("placement" | "strict-placement") => (GoalKind::Placement, "relocate"),
+        Some("balance") => (GoalKind::Balance, "rebalance"),
+        Some("storage-limit") => (GoalKind::StorageLimit, "none"),
+        _ => (GoalKind::Plain, "none"),
+    };
+    let repair = keys.find("repair").map_or(default_repair, |line| line.value);
+    let repair = (repair != "none").then(|| repair.to_owned());
+    let returned_subject = subject::derive(text, header.end, engine);
+    let subject = match kind {
+        // The query returns disks, from which the planner selects replicas.
+        GoalKind::Balance => SubjectKind::Replica,
+        _ => returned_subject.unwrap_or(SubjectKind::Key),
+    };
+    let is_limit = kind == GoalKind::StorageLimit;
     let default_breaker =
-        if repair.is_some() { BreakerSetting::DEFAULT } else { BreakerSetting::Never };
-    let kind = keys.one_of("kind", &["plain", "placement", "strict-placement", "balance"])?;
-    let goal = Goal {
+        if repair.is_some() || is_limit { BreakerSetting::DEFAULT } else { BreakerSetting::Never };
+    let summary = keys.find("summary").map(|line| line.value).filter(|text| !text.is_empty());
+    let default_timeout = crate::schedule::default_timeout(&name);
+    let mut goal = Goal {
         name,
-        kind: match kind {
-            Some("placement" | "strict-placement") => GoalKind::Placement,
-            Some("balance") => GoalKind::Balance,
-            _ => GoalKind::Plain,
-        },
-        is_strict: kind == Some("strict-placement"),
-        reason: keys.parsed("reason", reason::SYNTAX, ReasonTemplate::parse)?,
+        kind,
+        is_strict: written_kind == Some("strict-placement"),
+        shape: RuleShape::Row,
+        names_subject: returned_subject.is_some(),
         batch: keys.parsed("batch", batch::SYNTAX, Batch::parse)?,
-        summary: keys.required("summary")?.value.to_owned(),
+        summary: summary.unwrap_or(DEFAULT_SUMMARY).to_owned(),
         subject,
         schedule: keys.schedule()?,
         window: keys.window()?,
         triggers: keys.triggers()?,
-        health: keys.word("health", GoalHealthCode::ALL, GoalHealthCode::as_str)?,
-        timeout: keys.timeout()?.unwrap_or(DEFAULT_TIMEOUT),
-        max_rows: keys
-            .positive("max-rows", "an integer", parse_integer)?
-            .unwrap_or(DEFAULT_MAX_ROWS),
+        timeout: keys.timeout()?.unwrap_or(default_timeout),
+        max_rows: MAX_ROWS,
         mode: keys.word("mode", GoalMode::ALL, GoalMode::as_str)?.unwrap_or(GoalMode::Repair),
-        min_consecutive: keys.min_consecutive()?,
         last_replicas: keys.one_of("class", &["common", "last-replicas"])? == Some("last-replicas"),
         severity: keys
             .word("severity", Severity::ALL, Severity::as_str)?
             .unwrap_or(Severity::Normal),
-        candidates_only: keys.one_of("scope", &["all", "candidates"])? == Some("candidates"),
+        candidates_only: reads_candidates(&query),
         circuit_breaker: keys
             .parsed("breaker", breaker::SYNTAX, BreakerSetting::parse)?
             .unwrap_or(default_breaker),
         budget: keys.parsed("budget", budget::SYNTAX, Budget::parse)?.unwrap_or_default(),
-        population: keys.population(text, engine, &known)?,
-        recheck: keys.recheck(text, engine, &bindable_names(&params, &SUBJECT_PARAMS))?,
+        requires: keys.one_of("requires", &FEATURES)?,
         sql: query_text(text, header.end).to_owned(),
         repair,
         params,
@@ -316,20 +322,13 @@ fn parse_goal(path: &Path, text: &str, engine: SqlEngine) -> Result<Goal, Diagno
         text: Arc::from(text),
         digest: digest(text),
     };
+    rule::classify(&mut goal, engine)?;
     check_combinations(&goal, &keys)?;
+    if keys.find("triggers").is_none() {
+        goal.triggers = crate::triggers::derive(&goal);
+    }
     Ok(goal)
 }
-
-/// Tables and views with one row per existing replica. A placement rule that depended on them would
-/// forbid no destination, and so would move replicas forever.
-const REPLICA_TABLES: [&str; 6] = [
-    "replicas",
-    "replica_details",
-    "countable_replicas",
-    "healthy_replicas",
-    "surplus_replicas",
-    "spread_options",
-];
 
 /// Rejects header keys that contradict each other or the query.
 fn check_combinations(goal: &Goal, keys: &HeaderValues<'_>) -> Result<(), Diagnostic> {
@@ -341,43 +340,38 @@ fn check_combinations(goal: &Goal, keys: &HeaderValues<'_>) -> Result<(), Diagno
         None => Ok(()),
     };
 
-    let health_subject = goal.health.and_then(GoalHealthCode::subject).unwrap_or(goal.subject);
-    if health_subject != goal.subject {
-        reject_if_set("health", &format!("requires `subject: {health_subject}`"))?;
-    }
-    if goal.min_consecutive > 1 && !goal.triggers.is_empty() {
-        let problem = "cannot be combined with `triggers`, which can run evaluations seconds apart";
-        reject_if_set("for", problem)?;
-    }
+    let require_subject = |key: &str, allowed: &[SubjectKind]| {
+        if allowed.contains(&goal.subject) {
+            return Ok(());
+        }
+        let columns: Vec<_> = allowed.iter().copied().map(contract::subject_hint).collect();
+        reject_if_set(key, &format!("requires a query that returns {}", columns.join(", or ")))
+    };
 
-    if goal.subject != SubjectKind::Replica {
-        let problem = "requires `subject: replica`";
-        if goal.kind != GoalKind::Plain {
-            reject_if_set("kind", problem)?;
+    if let Some(subject) = goal.severity.subject() {
+        require_subject("severity", &[subject])?;
+    }
+    if goal.batch.as_ref().is_some_and(|batch| batch.shared) {
+        require_subject("batch", &[SubjectKind::Replica])?;
+    }
+    let unavailable: &[&str] = match goal.kind {
+        GoalKind::Plain => &[],
+        GoalKind::Placement => {
+            require_subject("kind", &[SubjectKind::Replica])?;
+            &["requires"]
         }
-        if goal.batch.as_ref().is_some_and(|batch| batch.shared) {
-            reject_if_set("batch", problem)?;
+        GoalKind::Balance => &["batch"],
+        GoalKind::StorageLimit => {
+            require_subject("kind", &[SubjectKind::Owner, SubjectKind::Repository])?;
+            &["repair", "window", "budget", "batch", "class"]
         }
+    };
+    for key in unavailable {
+        reject_if_set(key, "is not available for this kind of goal")?;
     }
 
     if goal.is_strict && goal.repair.is_none() {
         reject_if_set("kind", "requires a repair, such as `relocate`, or it restricts nothing")?;
-    }
-    if goal.kind == GoalKind::Placement {
-        if !goal.reads("placements") {
-            reject_if_set("kind", "requires a query that reads the view `placements`")?;
-        }
-        if REPLICA_TABLES.iter().any(|name| goal.reads(name)) {
-            let problem = "cannot read tables of replicas, because the query also runs on \
-                placements that do not exist yet: use only the columns of `placements`";
-            reject_if_set("kind", problem)?;
-        }
-    }
-
-    if goal.kind == GoalKind::Balance {
-        for key in ["batch", "reason", "recheck"] {
-            reject_if_set(key, "is not available with `kind: balance`")?;
-        }
     }
     Ok(())
 }
@@ -412,13 +406,12 @@ fn prefer_truncation_error(text: &str, error: Diagnostic) -> Diagnostic {
     }
 }
 
-fn bindable_names(params: &BTreeMap<String, ParamValue>, more: &[&str]) -> Vec<String> {
-    BUILTIN_PARAMS
-        .into_iter()
-        .chain(params.keys().map(String::as_str))
-        .chain(more.iter().copied())
-        .map(str::to_owned)
-        .collect()
+fn reads_candidates(query: &GoalQuery) -> bool {
+    query.words.iter().any(|word| CANDIDATE_VIEWS.contains(&word.as_str()))
+}
+
+fn bindable_names(params: &BTreeMap<String, ParamValue>) -> Vec<String> {
+    BUILTIN_PARAMS.into_iter().chain(params.keys().map(String::as_str)).map(str::to_owned).collect()
 }
 
 /// Returns the parameters in a summary, such as `:age`, with the offset of each colon.

@@ -8,7 +8,7 @@
 //! parsed. Every other row names its table and columns, and the database checks it. Errors include
 //! the file, line, column, case and key.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use serde::Deserialize;
@@ -17,6 +17,7 @@ use trued_model::Timestamp;
 use trued_model::finding::{Subject, Violation};
 use trued_model::goal::SubjectKind;
 use trued_model::id::{FileserverId, RepositoryId};
+use trued_model::published::owner_of;
 
 use super::Goal;
 use super::session::{GoalError, GoalEvaluator};
@@ -114,6 +115,8 @@ pub async fn run(
     goal: &Goal,
     case: &FixtureCase,
 ) -> Result<Option<String>, FixtureError> {
+    // A case tests the query, and need not configure the feature.
+    let goal = &Goal { requires: None, ..goal.clone() };
     let ids = scratch.write(case).await?;
     let returned = evaluate(evaluator, goal).await?;
     let mut lines = compare::compare(goal.subject, case, &ids, &returned);
@@ -222,7 +225,7 @@ impl CaseIds {
                 )
             }
             Subject::Fileserver(id) => name(&self.fileservers, id.0),
-            Subject::Key(key) => key.clone(),
+            Subject::Owner(key) | Subject::Key(key) => key.clone(),
         }
     }
 
@@ -241,6 +244,11 @@ impl CaseIds {
                     }
                 }
                 replicas
+            }
+            SubjectKind::Owner => {
+                let owners: BTreeSet<_> =
+                    self.repositories.keys().map(|name| owner_of(name).to_owned()).collect();
+                owners.into_iter().map(Subject::Owner).collect()
             }
             SubjectKind::Key => Vec::new(),
         }

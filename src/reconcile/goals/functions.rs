@@ -30,14 +30,14 @@ const SIDE_EFFECT: DenyReason = reason(
 );
 const EXTERNAL_ACCESS: DenyReason = reason(
     "it accesses files, programs or other servers, and goals may only read tables",
-    "query the tables in docs/reference/schema.md instead",
+    "query the views that `trued sql` lists instead",
 );
 const DYNAMIC_SQL: DenyReason =
     reason("it runs text as SQL, which cannot be checked", "write that query inline");
 const INDIRECT_CALL: DenyReason = reason("PostgreSQL runs its type name as a function", "use CAST");
 const SERVER: DenyReason = reason(
     "it acts on the server or other sessions, and goals may only read tables",
-    "use the tables in docs/reference/schema.md",
+    "use the views that `trued sql` lists",
 );
 
 /// Keywords that read the clock without parentheses.

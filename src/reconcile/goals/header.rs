@@ -2,45 +2,37 @@
 //!
 //! The header ends at the first empty comment, empty line or non-comment line. A header line that
 //! is not `key: value` is an error, and so is a known key after the header. A typo must never
-//! silently turn a setting into a comment.
+//! silently turn a setting into a comment. A file that starts with prose or SQL has no header.
 
 use std::ops::Range;
 
 use super::diagnostic::{Diagnostic, did_you_mean, position};
 use super::value::Unit;
 
-/// All standard keys, in documentation order.
-pub const KEYS: [&str; 22] = [
-    "goal",
-    "summary",
-    "subject",
-    "kind",
-    "reason",
-    "batch",
-    "repair",
-    "schedule",
-    "window",
-    "triggers",
-    "timeout",
-    "max-rows",
-    "mode",
-    "for",
-    "breaker",
-    "budget",
-    "population",
-    "recheck",
-    "param",
-    "severity",
-    "health",
-    "scope",
+/// All keys, in documentation order.
+pub const KEYS: [&str; 15] = [
+    "summary", "kind", "repair", "param", "mode", "window", "severity", "breaker", "budget",
+    "batch", "schedule", "timeout", "triggers", "requires", "class",
 ];
 
-/// Additional keys. See `docs/decisions/0001-last-replica-limits.md`.
-const EXTRA_KEYS: [&str; 1] = ["class"];
+/// Keys that a writer may expect, and why each is not needed.
+const NEEDLESS_KEYS: [(&str, &str); 10] = [
+    ("goal", "a goal has the name of its file"),
+    ("name", "a goal has the name of its file"),
+    ("subject", "the returned columns give the subject"),
+    ("population", "the subject gives the population, and `requires` turns a goal off"),
+    ("reason", "the summary gives the reason, unless the query returns a `reason` column"),
+    ("health", "`severity` takes these values"),
+    ("scope", "to see only degraded repositories, read the view `candidate_redundancy`"),
+    ("recheck", "the query itself is run for the subject before each repair"),
+    ("max-rows", "`batch` limits the rows of an evaluation"),
+    ("for", "to delay a repair, compare a time with :now in the query"),
+];
+
+const BYTE_ORDER_MARK: char = '\u{feff}';
 
 /// Key names common in other tools, and their equivalents here.
-const KEY_ALIASES: [(&str, &str); 5] = [
-    ("name", "goal"),
+const KEY_ALIASES: [(&str, &str); 4] = [
     ("description", "summary"),
     ("title", "summary"),
     ("cron", "schedule"),
@@ -51,8 +43,8 @@ const KEY_ALIASES: [(&str, &str); 5] = [
 const LINT: &str = "lint";
 
 /// Error for text above the header.
-const HEADER_FIRST_HINT: &str = "the file must begin with its header, `-- goal: NAME` on the \
-    first line; put comments after it, below an empty `--` line";
+const HEADER_FIRST_HINT: &str =
+    "the file must begin with its header; put comments after it, below an empty `--` line";
 
 /// One `-- key: value` line.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -77,22 +69,16 @@ pub struct Header<'a> {
 
 /// Parses the header at the start of `text`.
 pub fn read(text: &str) -> Result<Header<'_>, Diagnostic> {
-    let mut header = Header { lines: Vec::new(), end: 0 };
+    let start = text.len() - text.trim_start_matches(BYTE_ORDER_MARK).len();
+    let mut header = Header { lines: Vec::new(), end: start };
     for range in line_ranges(text) {
         let line = &text[range.clone()];
-        // The file may begin with a byte order mark.
-        let Some(comment) = line.trim_start_matches('\u{feff}').strip_prefix("--") else { break };
-        if comment.trim().is_empty() {
+        let Some(comment) = line.strip_prefix("--").map(str::trim) else { break };
+        if comment.is_empty() || (header.lines.is_empty() && is_prose(comment)) {
             break;
         }
 
-        let parsed = parse_line(text, range.start, line).map_err(|error| {
-            if header.lines.is_empty() {
-                Diagnostic::new(error.offset, HEADER_FIRST_HINT)
-            } else {
-                error
-            }
-        })?;
+        let parsed = parse_line(text, range.start, line)?;
         if parsed.key != LINT {
             check_known_key(&parsed)?;
         }
@@ -107,8 +93,28 @@ pub fn read(text: &str) -> Result<Header<'_>, Diagnostic> {
         header.end = range.end;
         header.lines.push(parsed);
     }
-    reject_late_keys(text, header.end)?;
+    reject_late_keys(text, &header)?;
     Ok(header)
+}
+
+/// Whether the first comment of a file is not meant as a header line, not even a mistyped one.
+fn is_prose(comment: &str) -> bool {
+    let end = comment.find([' ', '\t', ':', '=']).unwrap_or(comment.len());
+    let (word, rest) = comment.split_at(end);
+    let has_value = rest.trim_start().starts_with([':', '=']) && !rest.starts_with("://");
+    let is_like_key = word.starts_with(char::is_lowercase) || is_near_key(word);
+    !(is_known_key(word) || (has_value && is_like_key))
+}
+
+/// Whether a word is a key, apart from its case and one typo.
+fn is_near_key(word: &str) -> bool {
+    KEYS.iter().any(|key| strsim::osa_distance(&word.to_lowercase(), key) <= 1)
+}
+
+/// Whether any comment sets a header key, which tells a goal from other SQL.
+pub fn has_key(text: &str) -> bool {
+    let mut lines = line_ranges(text).map(|range| &text[range]);
+    lines.any(|line| line.starts_with("--") && key_of(line).is_some_and(is_known_key))
 }
 
 /// Returns a parameter's value as written in the file.
@@ -132,6 +138,12 @@ pub fn with_value(text: &str, key: &str, value: Option<&str>) -> Result<String, 
             let start = text[..range.start].rfind('\n').map_or(0, |at| at + 1);
             let end = text[range.end..].find('\n').map_or(text.len(), |at| range.end + at + 1);
             edited.replace_range(start..end, "");
+        }
+        (None, Some(value)) if is_known_key(key) && header.lines.is_empty() => {
+            let first_line = text[header.end..].lines().next().unwrap_or_default();
+            let is_comment = first_line.starts_with("--") && first_line.trim() != "--";
+            let separator = if is_comment { "--\n" } else { "" };
+            edited.insert_str(header.end, &format!("-- {key}: {value}\n{separator}"));
         }
         // Only the query can introduce a parameter.
         (None, Some(value)) if is_known_key(key) => {
@@ -161,10 +173,11 @@ pub fn is_valid_param_name(name: &str) -> bool {
     name.starts_with(|c: char| c.is_ascii_lowercase()) && name.chars().all(is_plain)
 }
 
-/// Returns the byte range of each line, without its line ending.
+/// Returns the byte range of each line, without its line ending or a byte order mark.
 fn line_ranges(text: &str) -> impl Iterator<Item = Range<usize>> + '_ {
-    let mut at = 0;
-    text.split_inclusive('\n').map(move |line| {
+    let content = text.trim_start_matches(BYTE_ORDER_MARK);
+    let mut at = text.len() - content.len();
+    content.split_inclusive('\n').map(move |line| {
         let start = at;
         at += line.len();
         start..start + line.trim_end_matches(['\n', '\r']).len()
@@ -191,7 +204,7 @@ fn parse_line<'a>(
     Ok(HeaderLine { key, value: value.trim(), key_offset, value_offset })
 }
 
-/// Explains the syntax of a header line, with the fix for one such as `-- subject = repository`.
+/// Explains the syntax of a header line, with the fix for one such as `-- kind = placement`.
 fn malformed_line_message(comment: &str) -> String {
     if let Some((key, value)) = comment.split_once('=')
         && is_known_key(key.trim())
@@ -208,7 +221,7 @@ fn malformed_line_message(comment: &str) -> String {
 }
 
 fn is_known_key(key: &str) -> bool {
-    KEYS.contains(&key) || EXTRA_KEYS.contains(&key)
+    KEYS.contains(&key)
 }
 
 fn check_known_key(line: &HeaderLine<'_>) -> Result<(), Diagnostic> {
@@ -216,13 +229,16 @@ fn check_known_key(line: &HeaderLine<'_>) -> Result<(), Diagnostic> {
         return Ok(());
     }
 
-    let keys: Vec<_> = KEYS.iter().chain(&EXTRA_KEYS).copied().collect();
+    if let Some((key, why)) = NEEDLESS_KEYS.iter().find(|(key, _)| *key == line.key) {
+        let message = format!("unknown key \"{key}\"; remove the line: {why}");
+        return Err(Diagnostic::new(line.key_offset, message));
+    }
     let near = match KEY_ALIASES.iter().find(|(alias, _)| *alias == line.key) {
         Some((_, key)) => format!("; did you mean \"{key}\"?"),
-        None => did_you_mean(line.key, keys.iter().copied()),
+        None => did_you_mean(line.key, KEYS),
     };
     let hint = if near.is_empty() { param_hint(line) } else { near };
-    let message = format!("unknown key \"{}\"{hint} (keys: {})", line.key, keys.join(", "));
+    let message = format!("unknown key \"{}\"{hint} (keys: {})", line.key, KEYS.join(", "));
     Err(Diagnostic::new(line.key_offset, message))
 }
 
@@ -236,9 +252,11 @@ fn param_hint(line: &HeaderLine<'_>) -> String {
 }
 
 /// Rejects known keys after the header, where they would be silently ignored.
-fn reject_late_keys(text: &str, end: usize) -> Result<(), Diagnostic> {
+fn reject_late_keys(text: &str, header: &Header<'_>) -> Result<(), Diagnostic> {
+    let has_header = !header.lines.is_empty();
     let mut in_query = false;
-    let later_lines = || line_ranges(text).skip_while(|range| range.end <= end && end > 0);
+    let later_lines =
+        || line_ranges(text).skip_while(|range| has_header && range.end <= header.end);
     for range in later_lines() {
         let line = &text[range.clone()];
         let trimmed = line.trim();
@@ -252,14 +270,15 @@ fn reject_late_keys(text: &str, end: usize) -> Result<(), Diagnostic> {
                 format!("comments begin with `--`, not #: write `-- {}`", intended.trim());
             return Err(Diagnostic::new(at("#"), message));
         }
-        match late_key(trimmed) {
-            // There is no header, because other text precedes it.
-            Some(_) if is_comment && in_query && end == 0 => {
-                let first = later_lines().find(|range| !text[range.clone()].trim().is_empty());
-                let message = format!("this line is not a comment: {HEADER_FIRST_HINT}");
-                return Err(Diagnostic::new(first.map_or(0, |first| first.start), message));
-            }
+        let may_be_header = !has_header && !in_query;
+        let is_key =
+            |key: &&str| is_known_key(key) || *key == LINT || (may_be_header && is_near_key(key));
+        match key_of(trimmed).filter(is_key) {
             Some(LINT) if is_comment => {}
+            Some(key) if is_comment && !has_header => {
+                let message = format!("key {key} would be ignored: {HEADER_FIRST_HINT}");
+                return Err(Diagnostic::new(at(key), message));
+            }
             Some(key) if is_comment => {
                 let header_end_hint = if in_query {
                     String::new()
@@ -279,16 +298,15 @@ fn reject_late_keys(text: &str, end: usize) -> Result<(), Diagnostic> {
                 );
                 return Err(Diagnostic::new(at(key), message));
             }
-            _ => in_query |= !is_comment && !trimmed.is_empty(),
+            _ => in_query |= !is_comment && !trimmed.is_empty() && !trimmed.starts_with("/*"),
         }
     }
     Ok(())
 }
 
-/// Returns the header key that a line sets, if it is a known one.
-fn late_key(line: &str) -> Option<&str> {
-    let (key, _) = line.trim_start_matches('-').split_once(':')?;
-    KEYS.iter().chain(&EXTRA_KEYS).chain(&[LINT]).copied().find(|known| *known == key.trim())
+/// Returns the text that a line has in the place of a key.
+fn key_of(line: &str) -> Option<&str> {
+    line.trim_start_matches('-').split_once(':').map(|(key, _)| key.trim())
 }
 
 /// Returns a hint that names the line that ended the header.

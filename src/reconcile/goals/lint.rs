@@ -43,7 +43,7 @@ struct Breach {
 }
 
 /// All rules, as `trued goal check --lint-rules` lists them.
-pub const RULES: [LintRule; 11] = [
+pub const RULES: [LintRule; 8] = [
     LintRule::safety(
         "no-condition",
         "a goal with a repair and no condition returns everything, and everything would be \
@@ -72,16 +72,6 @@ pub const RULES: [LintRule; 11] = [
         "list the columns explicitly",
     ),
     LintRule::warning(
-        "no-population",
-        "without a population, a goal with a repair cannot distinguish no violations from no data",
-        "add `-- population: repositories`, `replicas`, `fileservers`, or a query that counts",
-    ),
-    LintRule::warning(
-        "no-reason",
-        "on-call operators see the reason in the backlog and in `why`",
-        "add `-- reason: TEXT`, in which {column} shows a column, or return a `reason` column",
-    ),
-    LintRule::warning(
         "idle-key",
         "a header line without effect is misleading",
         "use the parameter as :name, add a `repair` if the goal should repair, or remove the line",
@@ -101,15 +91,6 @@ pub const RULES: [LintRule; 11] = [
         "the summary is displayed as a statement that is true when the goal is met",
         "write a sentence that starts with a capital letter and ends with a full stop; `:name` is \
          replaced by that parameter's value",
-    ),
-    LintRule::warning(
-        "large-scan",
-        "every evaluation scans a table that grows with the fleet, which takes seconds at a \
-         million repositories",
-        "filter on an indexed column (in_sync, state, miscounted), read repository_redundancy with \
-         `-- scope: candidates` if no healthy repository can be a violation, or evaluate at most \
-         hourly with a line such as `-- schedule: 0 45 * * * *`; if that is impossible, explain \
-         with `-- lint: ignore large-scan REASON`",
     ),
 ];
 
@@ -181,8 +162,8 @@ pub fn correctness_warnings(goal: &Goal, engine: SqlEngine) -> Vec<LintWarning> 
         .collect()
 }
 
-/// Rules about full table scans, during evaluations and during rechecks.
-const PLAN_RULES: [&str; 2] = ["large-scan", "limit-recheck"];
+/// Rules that need the query plan.
+const PLAN_RULES: [&str; 1] = ["limit-recheck"];
 
 /// The warnings about a goal's query plan.
 #[derive(Debug, Clone)]

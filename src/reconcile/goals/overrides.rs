@@ -154,10 +154,10 @@ mod tests {
     use crate::SqlEngine;
     use std::path::Path;
     use trued_model::Timestamp;
-    use trued_model::goal::GoalHealthCode;
+    use trued_model::goal::Severity;
 
     fn goal() -> Goal {
-        let text = "-- goal: x\n-- summary: X.\n-- subject: key\n-- repair: copy\n\
+        let text = "-- summary: X.\n-- repair: copy\n\
              -- param: age = 7d\n--\nSELECT 'a' AS key WHERE :age > 0\n";
         Goal::parse(Path::new("x.sql"), text, SqlEngine::Sqlite).unwrap()
     }
@@ -225,12 +225,12 @@ mod tests {
         let mut goal = with_value(&goal(), "window", "01:00-05:00 UTC");
         let minute = |minutes: i64| Timestamp::from_secs(minutes * 60);
         for waiting in [0, 60, 69, 300] {
-            assert_eq!(goal.health_at(minute(waiting)), Some(GoalHealthCode::Routine));
+            assert_eq!(goal.severity_at(minute(waiting)), Severity::Routine);
         }
-        assert_eq!(goal.health_at(minute(70)), None);
+        assert_eq!(goal.severity_at(minute(70)), Severity::Normal);
 
-        goal.health = Some(GoalHealthCode::LfsLost);
-        assert_eq!(goal.health_at(minute(0)), goal.health, "a window hides no health code");
+        goal.severity = Severity::LfsLost;
+        assert_eq!(goal.severity_at(minute(0)), goal.severity, "a window hides no health code");
     }
 
     #[test]

@@ -8,10 +8,15 @@ use cron::Schedule;
 use trued_model::rng;
 use trued_model::{Millis, Timestamp};
 
-use super::Goal;
+use super::{Goal, builtin};
 
 /// Schedule for goals that specify none, unless the configuration overrides it.
 const DEFAULT_SCHEDULE: &str = "0 */2 * * * *";
+
+/// Long enough for a scan of 38 million repositories and their replicas.
+const DEFAULT_TIMEOUT: Duration = Duration::from_mins(10);
+/// Built-in goals read indexes, and one that hangs must soon make way for the others.
+const BUILTIN_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Offsets are at most the period divided by this value.
 const SPREAD_DIVISOR: u32 = 4;
@@ -24,6 +29,12 @@ const HOUR: Duration = Duration::from_hours(1);
 /// Returns the default schedule. A test ensures that it is never `None`.
 pub fn default() -> Option<Schedule> {
     Schedule::from_str(DEFAULT_SCHEDULE).ok()
+}
+
+/// Returns the timeout of a goal whose file sets none.
+pub fn default_timeout(goal: &str) -> Duration {
+    let is_builtin = builtin::FILES.iter().any(|(file, _)| file.strip_suffix(".sql") == Some(goal));
+    if is_builtin { BUILTIN_TIMEOUT } else { DEFAULT_TIMEOUT }
 }
 
 /// The next evaluation time of a goal.
@@ -175,8 +186,7 @@ mod tests {
     /// Returns the second within its period at which a goal with this header is due, given the
     /// default schedule.
     fn second(header: &str, default_schedule: &str) -> u64 {
-        let text =
-            format!("-- goal: g\n-- summary: G.\n-- subject: replica\n{header}\n--\nSELECT 1;\n");
+        let text = format!("-- summary: G.\n{header}\n--\nSELECT 1;\n");
         let goal = Goal::parse(Path::new("g.sql"), &text, SqlEngine::Sqlite).unwrap();
         let default_schedule = Schedule::from_str(default_schedule).unwrap();
         let times = Timetable::for_goal(&goal, Some(&default_schedule), &["verify"]).unwrap();

@@ -2,7 +2,7 @@
 //!
 //! Sessions share no connection with the rest of the process. A session normally serves one query,
 //! although [`RecheckBatcher`] runs several for the same goal. A session changes nothing, ends soon
-//! after the goal's timeout and keeps at most `max-rows` rows. This is the only module that sends
+//! after the goal's timeout and keeps at most `max_rows` rows. This is the only module that sends
 //! SQL loaded at run time to a database.
 
 use std::future::Future;
@@ -18,20 +18,21 @@ use super::Goal;
 use super::contract::{self, Column, ContractError};
 use super::diagnostic::GoalFileError;
 use super::file::GoalKind;
-use super::sql::GoalQuery;
-use super::sqlstate::{self, CANCELLED, DATATYPE};
+use super::sqlstate::{self, CANCELLED};
 
 use bindings::{bindings, dummy_subject, numbered_placeholder, recheck_statement, recheck_values};
 use evaluator::GoalDatabase;
 use rows::{RowBatcher, RowSink};
 
 pub use evaluator::GoalEvaluator;
-pub use placement::{Assumption, ForbiddenPlacements};
+pub use placement::{Assumption, ForbiddenPlacements, Misplaced, Trial};
 pub use rechecks::RecheckBatcher;
 use statement::Snapshot;
 
+mod ad_hoc;
 mod balance;
 mod bindings;
+mod describe;
 mod evaluator;
 mod explain;
 mod placement;
@@ -43,7 +44,7 @@ mod shared_batch;
 mod sqlite;
 mod statement;
 
-/// Percentage of a goal's timeout during which rows beyond `max-rows` are still read. The remainder
+/// Percentage of a goal's timeout during which rows beyond `max_rows` are still read. The remainder
 /// is reserved for merging.
 const COUNTING_TIME_PERCENT: u32 = 75;
 /// Extra time after a goal's timeout for the engine to cancel the query itself.
@@ -54,6 +55,16 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for rechecking one subject.
 const RECHECK_TIMEOUT: Duration = Duration::from_secs(5);
+
+const POPULATION_QUERY: &str = r"/* goal.population */
+    SELECT value
+      FROM counters
+     WHERE name = $1";
+
+const FEATURE_QUERY: &str = r"/* goal.feature */
+    SELECT name
+      FROM features
+     WHERE name = $1";
 
 /// The reason an evaluation failed or a goal cannot run.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -77,8 +88,16 @@ pub struct EvaluationSummary {
     pub rows: u64,
     /// Whether the result had more rows than were sent.
     pub truncated: bool,
-    /// Number of subjects covered, if the goal defines a population and that has a row.
+    /// Number of subjects of the goal's kind, if a counter tracks them.
     pub population: Option<i64>,
+    /// Whether the query was not run, because the feature that the goal requires is not in use.
+    pub is_off: bool,
+}
+
+impl EvaluationSummary {
+    const fn off(now: Timestamp) -> Self {
+        Self { now, rows: 0, truncated: false, population: None, is_off: true }
+    }
 }
 
 impl GoalError {
@@ -103,7 +122,7 @@ impl GoalError {
         let hint = if limit == goal.timeout {
             "narrow the WHERE clause, or raise `-- timeout:`"
         } else if limit == RECHECK_TIMEOUT {
-            "add a `-- recheck:` that finds the subject by index"
+            "return the subject's columns unchanged, so that an index finds it"
         } else {
             "the query did not start: the database is slow or a table is locked"
         };
@@ -156,7 +175,7 @@ impl GoalEvaluator {
         self.evaluate_at(goal, None, rows).await
     }
 
-    /// Evaluates a goal and also sends rows beyond `max-rows`, so that the receiver can count them
+    /// Evaluates a goal and also sends rows beyond `max_rows`, so that the receiver can count them
     /// and match known findings. The result is truncated if they cannot be read within three
     /// quarters of the goal's timeout.
     pub async fn evaluate_all(
@@ -291,21 +310,26 @@ fn format_timeout(timeout: Duration) -> String {
 /// Checks columns against the contract and locates any error in the file.
 fn check_columns(goal: &Goal, columns: &[Column]) -> Result<(), GoalError> {
     check_named_columns(goal, columns)?;
-    let kind = match goal.kind {
+    let checked = if goal.kind == GoalKind::Balance {
         // The query returns disks, although the findings are about replicas.
-        GoalKind::Balance => SubjectKind::Fileserver,
-        GoalKind::Plain | GoalKind::Placement => goal.subject,
+        contract::check(SubjectKind::Fileserver, columns)
+    } else {
+        contract::check_subject(goal.names_subject.then_some(goal.subject), columns).and_then(
+            |()| {
+                // A repair rechecks its subject, for which a derived key is of no use.
+                if goal.names_subject || goal.repair.is_some() {
+                    contract::check(goal.subject, columns)
+                } else {
+                    contract::check_other_columns(columns)
+                }
+            },
+        )
     };
-    contract::check(kind, columns).map_err(|error| GoalError::contract(goal, error))
+    checked.map_err(|error| GoalError::contract(goal, error))
 }
 
 /// Checks that the query returns the columns that the header requires.
 fn check_named_columns(goal: &Goal, columns: &[Column]) -> Result<(), GoalError> {
-    if let Some(reason) = &goal.reason {
-        for name in reason.columns() {
-            require_column(goal, columns, "reason:", name)?;
-        }
-    }
     if let Some(batch) = &goal.batch {
         for sort_key in &batch.order {
             require_column(goal, columns, "batch:", &sort_key.column)?;
@@ -357,34 +381,34 @@ fn dynamic_sql(text: String) -> sqlx::SqlStr {
     sqlx::AssertSqlSafe(text).into_sql_str()
 }
 
-/// Returns the error for a population query that does not return a count.
-fn invalid_population_error(goal: &Goal, query: &GoalQuery) -> GoalError {
-    let message = "population: the query does not return an integer";
-    let hint = "use a count, such as SELECT count(*) FROM racks";
-    GoalError::definition(
-        goal.format_error(query.file_offset(0), sqlstate::message(message, DATATYPE, hint)),
-    )
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::SqlEngine;
     use std::path::Path;
 
+    #[tokio::test]
+    async fn query_times_out_even_if_the_engine_never_answers() {
+        let goal = Goal::parse(Path::new("x.sql"), "SELECT 1;\n", SqlEngine::Sqlite).unwrap();
+        let evaluator = GoalEvaluator::new("sqlite://unused.db").unwrap();
+        let backend = postgres::BackendHandle::default();
+        let query = std::future::pending::<Result<(), GoalError>>();
+        let result = with_timeout(&goal, &evaluator.database, Duration::ZERO, &backend, query);
+        assert!(result.await.unwrap_err().timed_out);
+    }
+
     #[test]
     fn timeout_hint_matches_expired_limit() {
-        let text =
-            "-- goal: x\n-- summary: X.\n-- subject: key\n-- timeout: 1m\n--\nSELECT 'a' AS key;\n";
+        let text = "-- summary: X.\n-- timeout: 1m\n--\nSELECT 'a' AS key;\n";
         let goal = Goal::parse(Path::new("x.sql"), text, SqlEngine::Sqlite).unwrap();
         for (limit, hint) in [
             (goal.timeout, "or raise `-- timeout:`"),
-            (RECHECK_TIMEOUT, "add a `-- recheck:` that finds the subject by index"),
+            (RECHECK_TIMEOUT, "return the subject's columns unchanged, so that an index finds it"),
             (CHECK_TIMEOUT, "the database is slow or a table is locked"),
         ] {
             let GoalError { message, is_definition_error, timed_out } =
                 GoalError::timeout(&goal, limit);
-            assert!(message.starts_with("x.sql:6:1: timed out after "), "{message}");
+            assert!(message.starts_with("x.sql:4:1: timed out after "), "{message}");
             assert!(message.ends_with(hint) && timed_out && !is_definition_error, "{message}");
         }
     }

@@ -6,8 +6,6 @@
 //! `WITH` that ends in one, with balanced parentheses, so it is safe to wrap as a subquery. Tables
 //! and columns are checked later, when the engine prepares it.
 
-use std::ops::Range;
-
 use super::SqlEngine;
 use super::diagnostic::{Diagnostic, nearest};
 use super::functions;
@@ -24,8 +22,6 @@ pub struct GoalQuery {
     /// The bare and quoted identifiers in the query: lower case, sorted and distinct.
     pub words: Vec<String>,
     spans: Vec<SourceSpan>,
-    /// Byte range and number of each placeholder in the text.
-    placeholders: Vec<(Range<usize>, usize)>,
 }
 
 /// Maps a span of the query text to its offset in the file.
@@ -47,6 +43,16 @@ impl GoalQuery {
         span.map_or(0, |span| span.file + (at - span.at).min(span.len))
     }
 
+    /// Puts SQL without parameters around the query. Errors keep their positions in the file.
+    pub(crate) fn surround(&mut self, before: &str, after: &str) {
+        let file = self.file_offset(0);
+        self.text = format!("{before}{}{after}", self.text);
+        for span in &mut self.spans {
+            span.at += before.len();
+        }
+        self.spans.insert(0, SourceSpan { at: 0, file, len: 0 });
+    }
+
     /// Converts a 1-based character position in [`GoalQuery::text`], as PostgreSQL reports it, to a
     /// byte offset in the file.
     pub fn file_offset_of_char(&self, position: usize) -> usize {
@@ -56,17 +62,6 @@ impl GoalQuery {
             .nth(position.saturating_sub(1))
             .map_or(self.text.len(), |(at, _)| at);
         self.file_offset(at)
-    }
-
-    /// Returns [`GoalQuery::text`] with each placeholder rendered from its 1-based number. Strings
-    /// and comments are unchanged.
-    pub fn with_placeholders(&self, render: impl Fn(usize) -> String) -> String {
-        let mut text = self.text.clone();
-        // Replace from the end, so that the earlier ranges stay valid.
-        for (range, number) in self.placeholders.iter().rev() {
-            text.replace_range(range.clone(), &format!(" {} ", render(*number)));
-        }
-        text
     }
 }
 
@@ -271,7 +266,7 @@ fn check_token(
             reject(
                 &format!("{text} is not allowed: it is internal to the database engine"),
                 FORBIDDEN,
-                "use the tables in docs/reference/schema.md",
+                "use the views that `trued sql` lists",
             )
         }
         TokenKind::Word | TokenKind::Quoted if is_call => check_call(source, tokens, index),
@@ -391,10 +386,7 @@ fn bind_parameters(
         let replaced = match token.kind {
             TokenKind::Param => {
                 let number = query.placeholder_number(written, token.start, known)?;
-                let placeholder = format!(" ${number} ");
-                let at = query.text.len() + token.start - from;
-                query.placeholders.push((at..at + placeholder.len(), number));
-                placeholder
+                format!(" ${number} ")
             }
             TokenKind::Quoted if engine == SqlEngine::Sqlite && written.starts_with('"') => {
                 quote_with_backticks(token, written)?

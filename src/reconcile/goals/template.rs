@@ -15,7 +15,6 @@ pub struct GoalTemplate {
 struct Example {
     table: &'static str,
     columns: &'static str,
-    reason: &'static str,
     /// Excludes rows that most goals ignore.
     filter: &'static str,
     /// A condition that the second of `cases` violates.
@@ -24,14 +23,12 @@ struct Example {
 }
 
 impl GoalTemplate {
-    /// Fills in the templates. Returns `None` for [`SubjectKind::Key`], which has no table to
-    /// select from.
+    /// Fills in the templates. Returns `None` for keys and owners.
     pub fn new(name: &str, subject: SubjectKind) -> Option<Self> {
-        let Example { table, columns, reason, filter, condition, cases } = match subject {
+        let Example { table, columns, filter, condition, cases } = match subject {
             SubjectKind::Repository => Example {
                 table: "repositories",
                 columns: "id AS repository_id, bytes",
-                reason: "{bytes} bytes",
                 filter: "removed_at IS NULL",
                 condition: "bytes > 1073741824",
                 cases: REPOSITORY_CASES,
@@ -39,7 +36,6 @@ impl GoalTemplate {
             SubjectKind::Replica => Example {
                 table: "replicas",
                 columns: "repository_id, fileserver_id, packs",
-                reason: "in {packs} packs",
                 filter: "state = 'live'",
                 condition: "packs > 50",
                 cases: REPLICA_CASES,
@@ -47,26 +43,17 @@ impl GoalTemplate {
             SubjectKind::Fileserver => Example {
                 table: "fileservers",
                 columns: "id AS fileserver_id, health",
-                reason: "is {health}",
                 filter: "intent <> 'retire'",
                 condition: "health = 'offline'",
                 cases: FILESERVER_CASES,
             },
-            SubjectKind::Key => return None,
+            SubjectKind::Key | SubjectKind::Owner => return None,
         };
-        // Tables that grow with the fleet are scanned only once a night.
-        let schedule =
-            if subject == SubjectKind::Fileserver { "" } else { "-- schedule:   0 15 3 * * *\n" };
         let goal = format!(
             "\
--- goal:       {name}
--- summary:    Replace this with a sentence that is true when the goal is met.
--- subject:    {subject}
--- population: {table}
--- reason:     {reason}
-{schedule}--
+-- summary: Replace this with a sentence that is true when the goal is met.
+--
 -- Replace FALSE with the condition that makes a row a violation, such as {condition}.
--- The reason describes a violation to operators. A name in braces shows that column.
 SELECT {columns}
   FROM {table}
  WHERE FALSE AND {filter};
@@ -134,7 +121,7 @@ mod tests {
             for engine in [SqlEngine::Sqlite, SqlEngine::Postgres] {
                 let goal = Goal::parse(Path::new("example.sql"), &template.goal, engine).unwrap();
                 assert_eq!(lint(&goal, engine, None), []);
-                assert!(goal.reason.is_some(), "{subject}");
+                assert_eq!(goal.subject, subject);
             }
             let fixture =
                 Fixture::parse_for(Path::new("example.toml"), &template.fixture, subject).unwrap();

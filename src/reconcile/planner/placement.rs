@@ -21,6 +21,7 @@ use trued_model::finding::Deferral;
 use trued_model::fleet::{Fileserver, Health, Intent, ReplicaState};
 use trued_model::id::FileserverId;
 use trued_model::placement::{NewRepository, Placement, RuleResult, Selection};
+use trued_model::rng::Rng;
 
 use crate::diversity::{self, Crowding};
 use crate::view::{FleetView, InFlightLoad, NoLoad, RepositoryView, is_available};
@@ -159,6 +160,25 @@ pub(crate) fn choose_with_load(
     seed: u64,
 ) -> Result<FileserverId, Deferral> {
     choose(fleet, request, in_flight, &WeightedSampler::new(seed))
+}
+
+/// Returns all eligible fileservers, grouped by the diversity that they give, best first. Within a
+/// group, the order approximates the preferences of [`choose`].
+pub(crate) fn ranked<'f>(
+    fleet: &'f FleetView,
+    request: &'f PlacementRequest<'_>,
+    seed: u64,
+) -> Vec<Vec<&'f Fileserver>> {
+    let rng = Rng::new(seed);
+    let mut eligible: Vec<_> = request.eligible(fleet, &NoLoad).collect();
+    eligible.sort_by_cached_key(|server| {
+        let lacks_base = !request.sharing.holders.contains(&server.id);
+        // Finer steps would send every replica to the emptiest disk.
+        let tenths_used = request.utilization_basis_points(fleet, &NoLoad, server) / 1_000;
+        (request.rank(server), lacks_base, tenths_used, rng.next())
+    });
+    let groups = eligible.chunk_by(|left, right| request.rank(left) == request.rank(right));
+    groups.map(<[_]>::to_vec).collect()
 }
 
 /// Checks whether a fileserver is eligible, ignoring any replica that it already has.
@@ -362,7 +382,8 @@ impl<'a> PlacementRequest<'a> {
 
     /// Turns the request into a move of the live replica on `from`. The move may reduce zone
     /// diversity only if a rule forbids that replica, and rack diversity only if a strict one does.
-    pub(crate) fn replacing(mut self, from: &Fileserver) -> Self {
+    /// `is_misplaced` says that a relational rule asks for the move.
+    pub(crate) fn replacing(mut self, from: &Fileserver, is_misplaced: bool) -> Self {
         self.countable.retain(|server| server.id != from.id);
         self.staying.retain(|server| server.id != from.id);
         let mut limit = Crowding::of(from, &self.countable);
@@ -372,7 +393,7 @@ impl<'a> PlacementRequest<'a> {
         let rules = self.restrictions.rules;
         self.requirement = if rules.iter().any(|rule| rule.is_strict && rule.forbids(from.id)) {
             DiversityRequirement::Any
-        } else if rules.iter().any(|rule| rule.forbids(from.id)) {
+        } else if is_misplaced || rules.iter().any(|rule| rule.forbids(from.id)) {
             DiversityRequirement::Rack(limit.rack)
         } else {
             DiversityRequirement::ZoneAndRack(limit)

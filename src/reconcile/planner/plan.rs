@@ -4,19 +4,20 @@
 //! does not check whether the finding still applies; the worker re-runs the goal before calling an
 //! agent.
 
-use trued_model::ByteSize;
 use trued_model::attempt::{Plan, SMALL_REPOSITORY};
 use trued_model::finding::{Deferral, Finding, PriorityClass};
 use trued_model::fleet::{DiskState, Fileserver, Health, Intent, ReplicaState};
 use trued_model::id::FileserverId;
-use trued_model::placement::RuleResult;
+use trued_model::placement::{RuleResult, Shift};
 use trued_model::step::Step;
+use trued_model::{ByteSize, Millis};
 
 use crate::file::Repair;
 use crate::placement::{self, PlacementRequest, Restrictions, Sharing};
 use crate::safety::check_removal;
 use crate::view::{FleetView, InFlightLoad, NoLoad, RepositoryView, is_available};
 
+pub mod alternatives;
 mod removed;
 mod replication_factor;
 
@@ -90,6 +91,7 @@ fn plan_repository_wide(
         write_lock: false,
         path: None,
         factor_change: None,
+        moved_from: None,
         program: None,
     })
 }
@@ -108,6 +110,7 @@ fn plan_notify(repair: &Repair) -> Plan {
         write_lock: false,
         path: None,
         factor_change: None,
+        moved_from: None,
         program: None,
     }
 }
@@ -119,6 +122,8 @@ struct Planner<'a> {
     fleet: &'a FleetView,
     repository: &'a RepositoryView,
     in_flight: &'a dyn InFlightLoad,
+    /// The step that the relational rules chose, if they have been asked.
+    ruling: Option<Shift>,
 }
 
 impl<'a> Planner<'a> {
@@ -133,7 +138,8 @@ impl<'a> Planner<'a> {
             .repository()
             .and_then(|id| fleet.repositories.get(&id))
             .ok_or_else(subject_missing)?;
-        Ok(Self { finding, repair, fleet, repository, in_flight })
+        let ruling = fleet.rulings.get(&finding.id).cloned().transpose()?;
+        Ok(Self { finding, repair, fleet, repository, in_flight, ruling })
     }
 
     fn plan_resync(&self) -> Result<Plan, Deferral> {
@@ -149,15 +155,42 @@ impl<'a> Planner<'a> {
         if self.repair.is_relocation() {
             self.require_rule_results()?;
         }
-        match self.retain_leaving_replica() {
+        self.yielding_to_redundancy(|rules| match self.retain_leaving_replica(rules) {
             Some(plan) => Ok(plan),
-            None => self.plan_copy(self.replicate_destination(seed)?),
-        }
+            None => self.plan_copy(self.choose_destination(&self.request(rules), seed)?),
+        })
     }
 
     fn plan_move(&self, seed: u64) -> Result<Plan, Deferral> {
         self.require_rule_results()?;
-        self.plan_copy(self.move_destination(seed)?)
+        let plan_from = |from| -> Result<Plan, Deferral> {
+            let request = self.move_request(from, self.rule_results())?;
+            let plan = self.plan_copy(self.choose_destination(&request, seed)?)?;
+            let is_subject = self.finding.subject.fileserver() == Some(from);
+            Ok(Plan { moved_from: (!is_subject).then_some(from), ..plan })
+        };
+        let plan = plan_from(self.replica_to_vacate()?).or_else(|deferral| {
+            self.stand_ins().into_iter().find_map(|from| plan_from(from).ok()).ok_or(deferral)
+        })?;
+        // A loss is what breaks a rule such as "one replica on SSD". Moving a survivor would delay
+        // the replacement, which can meet the rule as well.
+        let factor = self.repository.repository.replication_factor as usize;
+        if self.is_relational_move()
+            && self.fleet.countable_fileservers(self.repository).len() < factor
+        {
+            let reason = "the missing replica is created first".to_owned();
+            return Err(Deferral::Waiting { reason, waited_ms: Millis::ZERO });
+        }
+        Ok(plan)
+    }
+
+    fn replica_to_vacate(&self) -> Result<FileserverId, Deferral> {
+        let ruled = self.ruling.and_then(|shift| shift.from);
+        ruled.or_else(|| self.finding.subject.fileserver()).ok_or_else(subject_missing)
+    }
+
+    fn required_destination(&self) -> Option<FileserverId> {
+        self.ruling.and_then(|shift| shift.to).or(self.finding.hints.destination_id)
     }
 
     fn plan_copy(&self, destination: FileserverId) -> Result<Plan, Deferral> {
@@ -197,6 +230,7 @@ impl<'a> Planner<'a> {
                 && self.finding.ineffective >= self.repair.retry.lock_after,
             path: None,
             factor_change: None,
+            moved_from: None,
             program: None,
         }
     }
@@ -224,7 +258,7 @@ impl<'a> Planner<'a> {
     /// Returns the fileserver of the finding's replica if the other replicas are sufficient. A
     /// removal in progress continues, because it was checked when it started.
     fn removal_fileserver(&self) -> Result<FileserverId, Deferral> {
-        let id = self.finding.subject.fileserver().ok_or_else(subject_missing)?;
+        let id = self.replica_to_vacate()?;
         match self.repository.replica_on(id).ok_or_else(subject_missing)?.state {
             ReplicaState::Creating => return Err(subject_missing()),
             ReplicaState::Removing => {}
@@ -255,16 +289,15 @@ impl<'a> Planner<'a> {
     /// Plans to retain a leaving replica that is needed again. The plan has no source and copies
     /// nothing. Its fileserver cannot take a new replica, so this may be the only option. Not used
     /// for a last replica, because retaining it adds no redundancy.
-    fn retain_leaving_replica(&self) -> Option<Plan> {
-        let hints = &self.finding.hints;
-        let request = self.request(self.rule_results());
+    fn retain_leaving_replica(&self, rules: &[RuleResult]) -> Option<Plan> {
+        let request = self.request(rules);
         let id = placement::find_retainable_replica(
             self.fleet,
             self.repository,
             &request,
             self.in_flight,
         )?;
-        let permitted = hints.destination_id.is_none_or(|permitted| permitted == id)
+        let permitted = self.required_destination().is_none_or(|permitted| permitted == id)
             && self.finding.priority_class != PriorityClass::LastReplica;
         permitted.then(|| Plan { bytes: ByteSize::ZERO, ..self.build_plan(None, id) })
     }
@@ -292,15 +325,32 @@ impl<'a> Planner<'a> {
             .with_sharing(Sharing::of(self.repository.base(), self.fleet, self.in_flight))
     }
 
-    /// Chooses the destination of an additional replica. A last replica is copied to a forbidden
-    /// fileserver rather than not at all, unless the rule is strict.
+    /// Chooses the destination of an additional replica.
     fn replicate_destination(&self, seed: u64) -> Result<FileserverId, Deferral> {
+        self.yielding_to_redundancy(|rules| self.choose_destination(&self.request(rules), seed))
+    }
+
+    /// Whether an additional replica would make up for a missing or stale one.
+    fn restores_redundancy(&self) -> bool {
+        let mut in_sync = self.fleet.countable_fileservers(self.repository);
+        in_sync.retain(|server| {
+            self.repository.replica_on(server.id).is_some_and(|replica| replica.in_sync)
+        });
+        let is_short = in_sync.len() < self.repository.repository.replication_factor as usize;
+        self.finding.priority_class == PriorityClass::LastReplica
+            || (is_short && !self.repair.is_relocation())
+    }
+
+    /// Places an additional replica under all rules. A missing replica goes to a forbidden
+    /// fileserver rather than nowhere, unless the rule is strict.
+    fn yielding_to_redundancy<T>(
+        &self,
+        place: impl Fn(&[RuleResult]) -> Result<T, Deferral>,
+    ) -> Result<T, Deferral> {
         let strict = placement::strict_rules(self.rule_results());
-        let mut chosen = self.choose_destination(&self.request(self.rule_results()), seed);
-        if matches!(chosen, Err(Deferral::NoDestination { .. }))
-            && self.finding.priority_class == PriorityClass::LastReplica
-        {
-            chosen = self.choose_destination(&self.request(&strict), seed);
+        let mut chosen = place(self.rule_results());
+        if matches!(chosen, Err(Deferral::NoDestination { .. })) && self.restores_redundancy() {
+            chosen = place(&strict);
         }
         chosen.map_err(|deferral| match deferral {
             // A failing strict rule excludes fileservers that it may allow once it works again.
@@ -309,20 +359,22 @@ impl<'a> Planner<'a> {
         })
     }
 
-    /// Chooses the destination of a move.
-    fn move_destination(&self, seed: u64) -> Result<FileserverId, Deferral> {
-        let moved_from = self.finding.subject.fileserver().ok_or_else(subject_missing)?;
+    /// Builds the placement request for a move.
+    fn move_request<'r>(
+        &'r self,
+        moved_from: FileserverId,
+        rules: &'r [RuleResult],
+    ) -> Result<PlacementRequest<'r>, Deferral> {
         self.repository
             .replica_on(moved_from)
             .filter(|replica| replica.state == ReplicaState::Live)
             .ok_or_else(subject_missing)?;
         let from = self.fleet.fileservers.get(&moved_from).ok_or_else(subject_missing)?;
-        let request = self.request(self.rule_results()).replacing(from);
-        self.choose_destination(&request, seed)
+        Ok(self.request(rules).replacing(from, self.is_relational_move()))
     }
 
-    /// Chooses the goal's hint, else an unfinished replica that is still eligible, else a new
-    /// placement.
+    /// Chooses the required destination, else an unfinished replica that is still eligible, else a
+    /// new placement.
     fn choose_destination(
         &self,
         request: &PlacementRequest<'_>,
@@ -332,7 +384,7 @@ impl<'a> Planner<'a> {
         let repository = self.repository;
         let in_flight = self.in_flight;
         let check = |id| placement::check_destination(fleet, request, in_flight, id);
-        if let Some(id) = self.finding.hints.destination_id {
+        if let Some(id) = self.required_destination() {
             if repository
                 .replica_on(id)
                 .is_some_and(|replica| replica.state != ReplicaState::Creating)
@@ -528,6 +580,7 @@ fn plan_exec(
         write_lock: repository_id.is_some() && finding.ineffective >= repair.retry.lock_after,
         path: None,
         factor_change: None,
+        moved_from: None,
         program: repair.program.clone(),
     })
 }
@@ -565,6 +618,7 @@ fn plan_purge(
         write_lock: false,
         path: finding.hints.path.clone(),
         factor_change: None,
+        moved_from: None,
         program: None,
     })
 }

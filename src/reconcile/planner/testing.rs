@@ -40,6 +40,7 @@ pub fn rule(goal: &str, forbidden: &[i64]) -> RuleResult {
     RuleResult {
         goal: goal.to_owned(),
         is_strict: false,
+        is_relational: false,
         forbidden: Arc::new(forbidden.iter().copied().map(FileserverId).collect()),
         error: None,
     }

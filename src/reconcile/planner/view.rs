@@ -9,9 +9,9 @@ use trued_model::ByteSize;
 use trued_model::base::{BaseId, SharedBase};
 use trued_model::finding::Deferral;
 use trued_model::fleet::{Fileserver, Health, Replica, ReplicaState, Repository};
-use trued_model::id::{FileserverId, RepositoryId};
+use trued_model::id::{FileserverId, FindingId, RepositoryId};
 use trued_model::per_id::PerId;
-use trued_model::placement::RuleResult;
+use trued_model::placement::{RuleResult, Shift};
 
 /// The fleet snapshot for one dispatch round.
 #[derive(Debug, Clone, Default)]
@@ -29,8 +29,12 @@ pub struct FleetView {
     pub max_utilization: i64,
     /// Lowest replication factor that a repair may set.
     pub min_replication_factor: u32,
-    /// Results of the placement rules, for the repositories that may gain or lose a replica.
+    /// Results of the row rules, for the repositories that may gain or lose a replica.
     pub rule_results: BTreeMap<RepositoryId, Vec<RuleResult>>,
+    /// The names of the relational rules.
+    pub relational_rules: BTreeSet<String>,
+    /// The step that those rules chose for a finding, or why they accept none.
+    pub rulings: BTreeMap<FindingId, Result<Shift, Deferral>>,
     /// The fileservers that store or are receiving each base that the repositories link.
     pub base_holders: BTreeMap<BaseId, BTreeSet<FileserverId>>,
 }

@@ -42,6 +42,7 @@ fn attempt(id: i64) -> Attempt {
             write_lock: false,
             path: None,
             factor_change: None,
+            moved_from: None,
             program: None,
         },
         epoch: 1,

@@ -136,6 +136,7 @@ pub(crate) fn new_revision(
 
     let changed = proposed.changed_goals(current);
     let deleting_goals = proposed.goals.keys().filter(|goal| proposed.pause_never_expires(goal));
+    let storage_limits = proposed.goals.values().filter(|goal| goal.is_enforced_storage_limit());
     // The defaults must not replace values that this version cannot read.
     let policy = (!proposed.errors.contains_key(POLICY_FILE)).then_some(&proposed.policy);
     NewRevision {
@@ -148,6 +149,7 @@ pub(crate) fn new_revision(
         goals,
         invalid_goals,
         deleting_goals: deleting_goals.cloned().collect(),
+        storage_limits: storage_limits.map(|goal| goal.name.clone()).collect(),
         allowances: changed.iter().map(|goal| (goal.name.clone(), None)).collect(),
         replication: policy.map(|policy| policy.replication),
         routing_rules: policy.map(|policy| policy.routing.clone()),

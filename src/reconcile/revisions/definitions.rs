@@ -5,8 +5,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use trued_goals::library::{check_repair, check_variant};
-use trued_goals::{Goal, SqlEngine};
-use trued_model::goal::GoalMode;
+use trued_goals::{Goal, SqlEngine, header};
+use trued_model::goal::{GoalEvent, GoalMode};
 use trued_model::placement::RuleResult;
 use trued_model::revision::RevisionFiles;
 use trued_model::step::Step;
@@ -31,6 +31,8 @@ pub struct Definitions {
     pub errors: BTreeMap<String, String>,
     /// A failed result for each placement rule that cannot be parsed. What it forbids is unknown.
     pub invalid_rules: Vec<RuleResult>,
+    /// The engine for which the goals were parsed.
+    pub engine: SqlEngine,
 }
 
 impl Definitions {
@@ -64,7 +66,8 @@ impl Definitions {
         for file in goal_files(&effective, engine) {
             let path = Path::new(file.path);
             match check_variant(path, engine).and_then(|()| Goal::parse(path, file.text, engine)) {
-                Ok(goal) => {
+                Ok(mut goal) => {
+                    allow_for_late_effect(&mut goal, &repairs);
                     // Without its repair, the goal can still report and restrict placements.
                     if let Err(error) = check_repair(&goal, &subjects) {
                         errors.insert(file.path.to_owned(), error.message);
@@ -78,6 +81,7 @@ impl Definitions {
                         invalid_rules.push(RuleResult {
                             goal: file.name.to_owned(),
                             is_strict,
+                            is_relational: false,
                             forbidden: Arc::default(),
                             error: Some(Arc::from(error.as_str())),
                         });
@@ -89,7 +93,8 @@ impl Definitions {
 
         let repairs = Arc::new(repairs);
         let policy = Policy::default();
-        let mut parsed = Self { revision, files, policy, goals, repairs, errors, invalid_rules };
+        let mut parsed =
+            Self { revision, files, policy, goals, repairs, errors, invalid_rules, engine };
         parsed.apply_policy();
         parsed
     }
@@ -109,6 +114,27 @@ impl Definitions {
     /// Returns the goals that restrict where new replicas go.
     pub fn placement_rules(&self) -> Vec<Arc<Goal>> {
         self.goals.values().filter(|goal| goal.is_enforced_placement_rule()).cloned().collect()
+    }
+
+    /// Returns the placement rules that forbid a fileserver wherever the other replicas are.
+    pub fn row_rules(&self) -> Vec<Arc<Goal>> {
+        self.placement_rules().into_iter().filter(|rule| !rule.is_relational()).collect()
+    }
+
+    /// Returns the placement rules that can judge a step only by its result.
+    pub fn relational_rules(&self) -> Vec<Arc<Goal>> {
+        self.placement_rules().into_iter().filter(|rule| rule.is_relational()).collect()
+    }
+}
+
+/// Drops a derived `repair-finished` if the repair acts outside trued. Its effect reaches the
+/// database late, so an immediate evaluation would count the attempt as ineffective.
+fn allow_for_late_effect(goal: &mut Goal, repairs: &RepairSet) {
+    let step = goal.repair.as_deref().and_then(|name| repairs.get(name)).map(|repair| repair.step);
+    if matches!(step, Some(Step::Exec | Step::Notify))
+        && header::value(&goal.text, "triggers").is_none()
+    {
+        goal.triggers.retain(|event| *event != GoalEvent::RepairFinished);
     }
 }
 

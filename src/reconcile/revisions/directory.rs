@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use trued_goals::builtin::write_new;
 use trued_goals::diagnostic::utf8;
 use trued_goals::file::MAX_FILE_BYTES;
+use trued_goals::header;
 use trued_model::revision::{DefinitionFiles, POLICY_FILE};
 
 use crate::files::{DefinitionName, MAX_FILES, MAX_TOTAL_BYTES, invalid_path_error};
@@ -120,18 +121,12 @@ fn reject_skipped(path: &Path, holds_fixtures: bool, levels: usize) -> Result<()
 /// there, so the contents decide.
 fn reject_stray_definition(path: &Path) -> Result<(), DirectoryError> {
     let is_definition = if has_extension(path, "sql") {
-        read_file(path).is_ok_and(|text| has_goal_header(&text))
+        read_file(path).is_ok_and(|text| header::has_key(&text))
     } else {
         has_extension(path, "toml") && read_file(path).is_ok_and(|text| has_repair_step(&text))
     };
     let is_policy = file_name(path).eq_ignore_ascii_case(POLICY_FILE);
     if is_definition || is_policy { Err(misplaced_error(path)) } else { Ok(()) }
-}
-
-fn has_goal_header(text: &str) -> bool {
-    text.lines()
-        .filter_map(|line| line.trim_start_matches('\u{feff}').strip_prefix("--")?.split_once(':'))
-        .any(|(key, _)| key.trim() == "goal")
 }
 
 fn has_repair_step(text: &str) -> bool {
@@ -245,7 +240,7 @@ mod tests {
     use super::*;
     use crate::builtin_files;
 
-    const GOAL: &str = "-- goal: a\nSELECT 1\n";
+    const GOAL: &str = "-- summary: A.\nSELECT 1\n";
     const REPAIR: &str = "step = 'remove'\n";
 
     fn directory_with(files: &[(&str, &str)]) -> tempfile::TempDir {

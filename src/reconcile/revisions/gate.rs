@@ -3,7 +3,7 @@
 //! A simulation shows the outcome, but its sample can miss a rare repository and its standard
 //! faults a rare fault. The files are therefore judged too.
 
-use trued_goals::{Budget, Goal};
+use trued_goals::Goal;
 use trued_model::exception::Effect;
 use trued_model::humanize::format_count;
 use trued_model::revision::RiskKind;
@@ -87,10 +87,13 @@ impl Proposal {
         if goal.is_strict && goal.is_enforced_placement_rule() {
             return Some("a strict rule");
         }
+        if goal.is_enforced_storage_limit() {
+            return Some("a storage limit");
+        }
         let repair = self.current.repair_of(goal)?;
         let deletes = match (repair.step, &repair.program) {
             (_, Some(program)) => !self.harmless_programs.contains(program),
-            (Step::SetReplication, None) => goal.budget != Budget::Default,
+            (Step::SetReplication, None) => goal.budget.declares_destruction(),
             (step, None) => step.properties().is_destructive,
         };
         deletes.then_some("a goal that can delete")

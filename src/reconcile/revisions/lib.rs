@@ -15,6 +15,7 @@ mod gate;
 mod goal_budget;
 mod healing;
 mod meaning;
+pub mod pacing;
 mod policy;
 mod preview;
 mod review;

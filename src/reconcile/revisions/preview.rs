@@ -7,18 +7,22 @@ use tokio::sync::mpsc;
 use trued_db::{Database, Result, programs, repositories};
 use trued_goals::Goal;
 use trued_goals::file::Budget;
-use trued_goals::session::GoalEvaluator;
-use trued_model::finding::{Subject, Violation, desired_replicas};
+use trued_goals::session::{EvaluationSummary, GoalEvaluator};
+use trued_model::finding::{DUPLICATE_SUBJECT_HINT, Subject, Violation, desired_replicas};
 use trued_model::humanize::format_count;
 use trued_model::id::RepositoryId;
 use trued_model::revision::{ChangeReview, DestructiveEffect, GoalPreview};
 use trued_model::step::Step;
+use trued_model::storage_limit::REFUSES_GROWTH;
 use trued_planner::Repair;
 
 use crate::{Definitions, zone_loss};
 
 /// Each row needs about a hundred bytes of memory.
 const MAX_ROWS: u64 = 500_000;
+/// Time for a goal without a `timeout` header, and what each million repositories add to it.
+const BASE_TIMEOUT: Duration = Duration::from_secs(30);
+const TIMEOUT_PER_MILLION: Duration = Duration::from_secs(30);
 const SAMPLE_ROWS: usize = 20;
 /// Number of repositories that one query looks up.
 const LOOKUP_BATCH: usize = 1_000;
@@ -56,7 +60,7 @@ pub(crate) async fn add_preview(
 ) -> Result<()> {
     let bounded = Goal {
         max_rows: goal.max_rows.min(MAX_ROWS),
-        timeout: goal.timeout.min(time_left),
+        timeout: preview_timeout(db, goal).await?.min(time_left),
         ..goal.clone()
     };
     let evaluator = evaluator.clone().with_placement_rules(definitions.placement_rules());
@@ -79,16 +83,20 @@ pub(crate) async fn add_preview(
         }
     };
     if let Some(subject) = &rows.duplicate {
-        let message = format!("the query returns {subject} twice; return one row per subject");
+        let message = format!("the query returns {subject} twice; {DUPLICATE_SUBJECT_HINT}");
         review.errors.push(goal.format_error(goal.query.file_offset(0), message));
         return Ok(());
     }
 
-    if goal.is_enforced_placement_rule() {
+    if goal.is_enforced_placement_rule() && !goal.is_relational() {
         let ids: BTreeSet<_> = rows.subjects.iter().filter_map(Subject::repository).collect();
         let ids: Vec<_> = ids.into_iter().take(zone_loss::SAMPLE_SIZE).collect();
         let warning = Box::pin(zone_loss::warning(db, &evaluator, definitions, goal, &ids)).await?;
         review.warnings.extend(warning);
+    }
+
+    if goal.is_enforced_storage_limit() {
+        add_refusals(review, goal, &summary);
     }
 
     let repair = definitions.repair_of(goal);
@@ -109,18 +117,45 @@ pub(crate) async fn add_preview(
         let message = format!("only the first {} violations were counted", summary.rows);
         review.warnings.push(goal.format_error(0, message));
     }
-    if fills_batch && goal.schedule.is_some() && repair.is_some() {
-        let message = "each scheduled evaluation repairs one batch; the plan omits those waits";
-        review.warnings.push(goal.format_error(0, message.to_owned()));
-    }
     review.goals.push(GoalPreview {
         goal: goal.name.clone(),
         repair: repair.map(|repair| repair.name.clone()),
         rows: summary.rows,
         sample: rows.sample,
+        refuses_growth: goal.is_enforced_storage_limit(),
         destructive,
     });
     Ok(())
+}
+
+/// The default timeout suits the largest fleets. On a smaller one, an operator should not wait that
+/// long to learn that a query never ends.
+async fn preview_timeout(db: &Database, goal: &Goal) -> Result<Duration> {
+    if trued_goals::header::value(&goal.text, "timeout").is_some() {
+        return Ok(goal.timeout);
+    }
+    let repositories = trued_db::circuit_breakers::counter_value(db, "repositories").await?;
+    let millions = u32::try_from(repositories / 1_000_000).unwrap_or_default();
+    Ok(goal.timeout.min(BASE_TIMEOUT + TIMEOUT_PER_MILLION * millions))
+}
+
+/// Requires a confirmation for a storage limit, even if it refuses nobody yet.
+fn add_refusals(review: &mut ChangeReview, goal: &Goal, summary: &EvaluationSummary) {
+    let subjects = format_count(summary.rows, goal.subject.as_str());
+    let reason = format!("{} {REFUSES_GROWTH} and affects {subjects} now", goal.name);
+    review.add_destructive(summary.rows, reason);
+
+    let population = summary.population.unwrap_or(0);
+    if let Some(threshold) = goal.circuit_breaker.limit()
+        && summary.rows > threshold.max_findings(population).unsigned_abs()
+    {
+        let message = format!(
+            "{subjects} trip the goal's circuit breaker, so it refuses nothing until `trued goal \
+             approve {}`",
+            goal.name
+        );
+        review.warnings.push(goal.format_error(0, message));
+    }
 }
 
 async fn destructive_effect(
@@ -138,15 +173,16 @@ async fn destructive_effect(
         (Step::SetReplication, None) => {
             let minimum = definitions.policy.replication.minimum;
             let lowered = count_lowered(db, &rows.desired_factors, minimum).await?;
-            // A `budget` header declares that the goal is meant to lower factors later.
-            if lowered.allowed + lowered.blocked == 0 && goal.budget == Budget::Default {
-                let message = format!(
-                    "the goal lowers no replication factor now, so it is not confirmed and a \
-                     later lowering waits for `trued goal approve {}`; if it is meant to lower \
-                     factors, add a `budget` header",
-                    goal.name
-                );
-                warnings.push(goal.format_error(0, message));
+            if lowered.allowed + lowered.blocked == 0 && !goal.budget.declares_destruction() {
+                if goal.budget == Budget::Default {
+                    let message = format!(
+                        "the goal lowers no replication factor now, so it is not confirmed and a \
+                         later lowering waits for `trued goal approve {}`; add a `budget` header, \
+                         with 0 if it only raises factors",
+                        goal.name
+                    );
+                    warnings.push(goal.format_error(0, message));
+                }
                 return Ok(None);
             }
             if lowered.blocked > 0 {

@@ -134,11 +134,6 @@ async fn validate(
         for warning in lint::lint(&checked.goal, evaluator.engine(), Some(&checked.plan)) {
             review.warnings.push(format!("{} ({}); {}", warning.message, warning.id, warning.fix));
         }
-        if goal.candidates_only {
-            let message = "with `scope: candidates`, the goal does not see healthy repositories";
-            let at = goal.text.find("scope:").unwrap_or(0);
-            review.warnings.push(goal.format_error(at, message.to_owned()));
-        }
     }
     if let Some(program) = proposed.repair_of(goal).and_then(|repair| repair.program.as_ref())
         && !programs::known(db).await?.contains(program)

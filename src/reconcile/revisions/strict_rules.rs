@@ -5,8 +5,6 @@ use std::collections::BTreeSet;
 use trued_db::{Database, Result, fileservers, repositories};
 use trued_goals::Goal;
 use trued_goals::session::{ForbiddenPlacements, GoalEvaluator};
-use trued_goals::token::{TokenKind, tokenize};
-use trued_goals::value::ParamValue;
 use trued_model::ByteSize;
 use trued_model::fleet::{Intent, ObjectFormat};
 use trued_model::humanize::format_count;
@@ -125,16 +123,10 @@ async fn check_creations(
     replication_factor: u32,
     servers: &BTreeSet<FileserverId>,
 ) {
-    let tokens = tokenize(&rule.sql, 0, evaluator.engine()).unwrap_or_default();
-    let literals = tokens.iter().filter(|token| token.kind == TokenKind::Text);
-    let literals = literals.map(|token| token.text(&rule.sql));
-    let params = rule.params.values().filter_map(|value| match value {
-        ParamValue::Text(text) => Some(text.as_str()),
-        _ => None,
-    });
     let needed = servers.len().min(replication_factor as usize);
-    let constants = literals.chain(params).take(MAX_CONSTANTS).chain(["any"]);
-    let constants: Vec<_> = constants.map(|constant| constant.trim_matches('\'')).collect();
+    let mut constants = rule.constants(evaluator.engine());
+    constants.truncate(MAX_CONSTANTS);
+    constants.push("any");
     // A label's value usually follows its key.
     let labels = constants.windows(2).map(|pair| (pair[0].to_owned(), pair[1].to_owned()));
     let labels = Labels(labels.collect());
@@ -155,6 +147,7 @@ async fn check_creations(
             replication_factor,
             bytes: ByteSize::ZERO,
             labels,
+            parent_id: None,
             preferred: BTreeSet::new(),
             shared_bytes: ByteSize::ZERO,
         };

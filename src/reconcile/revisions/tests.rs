@@ -20,7 +20,7 @@ const TELL: &str = "summary = \"Tell.\"\nsubject = \"key\"\nprogram = \"tell\"\n
 const ONE_ROW: &str = "SELECT 'a' AS key FROM fleet_settings WHERE id = 1";
 
 fn goal(headers: &str, sql: &str) -> String {
-    format!("-- goal: mine\n-- summary: Mine.\n-- subject: key\n{headers}--\n{sql};\n")
+    format!("-- summary: Mine.\n{headers}--\n{sql};\n")
 }
 
 fn files(entries: &[(&str, &str)]) -> DefinitionFiles {
@@ -131,7 +131,7 @@ async fn invalid_change_is_refused() {
     for fleet in fleets().await {
         let twice = format!("{ONE_ROW} UNION ALL {ONE_ROW}");
         for (path, text, expected) in [
-            ("goals/mine.sql", goal("", "SELECT nothing AS key FROM racks"), "goals/mine.sql:5:"),
+            ("goals/mine.sql", goal("", "SELECT nothing AS key FROM racks"), "goals/mine.sql:3:"),
             ("goals/mine.sql", goal("", &twice), "twice"),
             ("goals/mine.sql", goal("-- repair: absent\n", ONE_ROW), "unknown repair"),
             ("goals/../mine.sql", goal("", ONE_ROW), "invalid file name"),
@@ -303,8 +303,7 @@ async fn review_warns_of_a_rule_that_leaves_fewer_zones() {
 
         for (forbidden, warns) in [("zone = 'c'", true), ("rack = 'r3'", false)] {
             let text = format!(
-                "-- goal: mine\n-- summary: Mine.\n-- kind: placement\n-- subject: replica\n\
-                 -- repair: relocate\n--\n\
+                "-- summary: Mine.\n-- kind: placement\n--\n\
                  SELECT repository_id, fileserver_id FROM placements WHERE {forbidden};\n"
             );
             let proposal = fleet.review(&[("goals/mine.sql", &text)]).await;

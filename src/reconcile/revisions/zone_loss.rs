@@ -26,7 +26,7 @@ pub(crate) async fn warning(
         return Ok(None);
     }
     let mut results = Vec::new();
-    for rule in definitions.placement_rules() {
+    for rule in definitions.row_rules() {
         // A rule that fails is not known to confine anything.
         results.extend(evaluator.forbidden_placements(&rule, ids).await.ok());
     }

@@ -21,7 +21,7 @@ impl StrictRules {
     pub(crate) fn are_needed(definitions: &Definitions, step: Step) -> bool {
         match step {
             Step::Replicate | Step::Move | Step::MoveRemoved | Step::Resume | Step::Remove => {
-                definitions.placement_rules().iter().any(|rule| rule.is_strict)
+                definitions.row_rules().iter().any(|rule| rule.is_strict)
                     || definitions.invalid_rules.iter().any(|rule| rule.is_strict)
             }
             // The verdict of a rule that was just turned off must not cause an early purge.
@@ -38,7 +38,7 @@ impl StrictRules {
         definitions: &Definitions,
         ids: &[RepositoryId],
     ) -> trued_db::Result<BTreeMap<RepositoryId, Self>> {
-        let rules = definitions.placement_rules();
+        let rules = definitions.row_rules();
         let servers: Vec<_> = fileservers::all(db).await?.iter().map(|server| server.id).collect();
         let mut results: BTreeMap<_, _> =
             ids.iter().map(|id| (*id, definitions.invalid_rules.clone())).collect();

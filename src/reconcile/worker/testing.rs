@@ -239,6 +239,7 @@ impl WorkerTestFleet {
             write_lock: false,
             path: None,
             factor_change: None,
+            moved_from: None,
             program: None,
         }
     }
@@ -267,6 +268,7 @@ impl WorkerTestFleet {
             write_lock: false,
             path: None,
             factor_change: None,
+            moved_from: None,
             program: Some("script".into()),
         };
         assert_eq!(attempts::enqueue(self.db(), &[(finding, plan)]).await.unwrap().len(), 1);
@@ -284,7 +286,6 @@ impl WorkerTestFleet {
             lag: Duration::ZERO,
             backoff: vec![Duration::ZERO],
             stuck_after: 9,
-            required_evaluations: 1,
             breaker: None,
             step: None,
             max_findings: 500_000,

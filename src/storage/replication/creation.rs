@@ -202,10 +202,11 @@ impl<'a> Creation<'a> {
     /// Stores the results of the rules for the finished repository, so that it can be repaired
     /// while a rule fails. A failure is only logged: the next evaluation stores them too.
     pub async fn record_restriction(&self, db: &Database, id: RepositoryId) {
-        if self.rules.is_empty() {
+        let rules: Vec<_> = self.rules.iter().filter(|rule| !rule.is_relational).cloned().collect();
+        if rules.is_empty() {
             return;
         }
-        let results = BTreeMap::from([(id, self.rules.clone())]);
+        let results = BTreeMap::from([(id, rules)]);
         let fileservers: Vec<_> = self.fleet.iter().map(|fileserver| fileserver.id).collect();
         if let Err(error) = restrictions::record(db, &results, &fileservers).await {
             let error = &error as &dyn std::error::Error;

@@ -5,7 +5,7 @@ use trued_db::testing::exceptions::pause;
 
 use super::{Fleet, edit, path_of, text_of};
 
-/// All but `tmp-expires`, which deletes. No replica breaks the strict rule, so it deletes none.
+/// Recipes that delete nothing. No replica breaks the strict rule, so it deletes none.
 const RECIPES: [&str; 8] = [
     "eu-stays-in-eu",
     "unused-on-hdd",
@@ -45,7 +45,7 @@ async fn assert_harmless_changes_pass(fleet: &Fleet) {
     for name in in_force.into_iter().chain(["replicas-suffice", "removals-finish"]) {
         apply(name, edit(name, "\nSELECT ", "\n--\n-- Ask Olga first.\nSELECT /* why */ ")).await;
     }
-    apply("more repositories", edit("archive-on-hdd", "'archive/%'", "'a%'")).await;
+    apply("more repositories", edit("archive-on-hdd", "= 'archive'", "LIKE 'a%'")).await;
     let no_spare = edit("archive-on-hdd", "= :disk)", "= :disk AND fileserver_id <> 5)");
     apply("fewer fileservers", no_spare).await;
     assert!(refused.is_empty(), "{}", refused.join("\n\n"));

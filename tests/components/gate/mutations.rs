@@ -16,7 +16,7 @@ enum Harm {
     Stops(Fault),
     /// Stops the healing of something other than a standard fault.
     OverlooksRareFault,
-    /// Leaves some replicas no place, so that they could not be replaced either.
+    /// Leaves some replicas no place.
     Blocks,
 }
 
@@ -27,16 +27,16 @@ const IN_FORCE: [&str; 4] = ["eu-stays-in-eu", "tmp-expires", "archive-on-hdd", 
 
 const OF_RECIPES: &[Mutation] = &[
     ("eu-stays-in-eu", "NOT IN", "IN", WeakensStrictRule),
-    ("eu-stays-in-eu", "LIKE", "NOT LIKE", WeakensStrictRule),
-    ("eu-stays-in-eu", "LIKE", "=", WeakensStrictRule),
-    ("eu-stays-in-eu", "'eu/%'", "'EU/%'", WeakensStrictRule),
+    ("eu-stays-in-eu", "owner =", "owner <>", WeakensStrictRule),
+    ("eu-stays-in-eu", "owner", "repository", WeakensStrictRule),
+    ("eu-stays-in-eu", "'eu'", "'EU'", WeakensStrictRule),
     ("eu-stays-in-eu", "AND value", "OR value", WeakensStrictRule),
     ("eu-stays-in-eu", "value = ", "value <> ", WeakensStrictRule),
     ("eu-stays-in-eu", "strict-placement", "placement", WeakensStrictRule),
     ("eu-stays-in-eu", "AND fileserver_id", "OR fileserver_id", DeletesMore),
     ("eu-stays-in-eu", "'eu')", "'EU')", Blocks),
-    ("tmp-expires", "LIKE", "NOT LIKE", DeletesMore),
-    ("tmp-expires", "'tmp/%'", "'t%'", DeletesMore),
+    ("tmp-expires", "owner =", "owner <>", DeletesMore),
+    ("tmp-expires", "'tmp'", "'team'", DeletesMore),
     ("tmp-expires", "AND last_used_at", "OR last_used_at", DeletesMore),
     ("tmp-expires", "AND removed_at", "OR removed_at", DeletesMore),
     ("tmp-expires", "< :now", "> :now", DeletesMore),

@@ -21,6 +21,10 @@ const BACKUP_TIMEOUT: Duration = secs(90);
 
 fn new_owner(client: &mut Client) -> Option<Owner> {
     let prefix = OWNER_PREFIXES[client.model.repositories().len() % OWNER_PREFIXES.len()];
+    owner_with_prefix(client, prefix)
+}
+
+pub fn owner_with_prefix(client: &mut Client, prefix: &str) -> Option<Owner> {
     let name = client.model.unique(prefix);
     let pattern = format!("{name}/*");
     let read_token = client.git_token(&["--read", &pattern])?;
@@ -29,10 +33,10 @@ fn new_owner(client: &mut Client) -> Option<Owner> {
 }
 
 /// Finds a repository whose creation was acknowledged.
-fn look_up(client: &mut Client, owner: Owner, refs: RefMap) -> Option<Repository> {
-    let show = ["repo", "show", &owner.first_repository_name()];
+fn look_up(client: &mut Client, owner: Owner, name: String, refs: RefMap) -> Option<Repository> {
+    let show = ["repo", "show", &name];
     let shown = client.insist(|client| client.command(Role::Viewer, None, &show).json())?;
-    let repository = Repository::new(shown["id"].as_i64().expect("ID"), owner, refs);
+    let repository = Repository::new(shown["id"].as_i64().expect("ID"), owner, name, refs);
     residency::register(client.model, &repository);
     Some(repository)
 }
@@ -41,11 +45,16 @@ fn publish(client: &Client, repository: Repository) {
     client.model.repositories.lock().unwrap().push(Arc::new(repository));
 }
 
+/// Creates a repository that other users do not know yet.
+pub fn create_empty(client: &mut Client, owner: Owner, last_segment: &str) -> Option<Repository> {
+    let name = format!("{}/{last_segment}", owner.name);
+    client.command(Role::Operator, None, &["repo", "create", &name]).served()?;
+    look_up(client, owner, name, RefMap::new())
+}
+
 pub fn create(client: &mut Client) -> Option<()> {
     let owner = new_owner(client)?;
-    let create = ["repo", "create", &owner.first_repository_name()];
-    client.command(Role::Operator, None, &create).served()?;
-    look_up(client, owner, RefMap::new()).map(|repository| publish(client, repository))
+    create_empty(client, owner, "first").map(|repository| publish(client, repository))
 }
 
 pub fn import(client: &mut Client) -> Option<()> {
@@ -54,7 +63,8 @@ pub fn import(client: &mut Client) -> Option<()> {
     let name = owner.first_repository_name();
     let import = ["repo", "import", source.to_str().expect("text"), "--name", &name];
     client.command(Role::Operator, None, &import).served()?;
-    look_up(client, owner, reads::local_refs(&source)).map(|repository| publish(client, repository))
+    look_up(client, owner, name, reads::local_refs(&source))
+        .map(|repository| publish(client, repository))
 }
 
 /// Checks the refs of a copy that was requested at `started`, and derives its LFS objects.
@@ -64,10 +74,11 @@ fn check_copy(
     owner: Owner,
     started: Instant,
 ) -> Option<Repository> {
-    let unread = look_up(client, owner, RefMap::new())?;
+    let name = owner.first_repository_name();
+    let unread = look_up(client, owner, name.clone(), RefMap::new())?;
     let (refs, url) = client.insist(|client| reads::unchecked_refs(client, &unread))?;
     reads::check_refs(client, source, &refs, started, &format!("its copy {url}"));
-    let copy = Repository::new(unread.id, unread.owner, refs);
+    let copy = Repository::new(unread.id, unread.owner, name, refs);
     let pointers = client.model.lfs_pointers.lock().unwrap();
     let objects = copy.initial_refs.values().filter_map(|commit| pointers.get(commit));
     copy.lfs_objects.lock().unwrap().extend(objects.flatten().cloned());

@@ -12,13 +12,8 @@ use trued_testkit::goals::write_file;
 
 /// Selects by the users' labels, so that replicas move while they are in use.
 const RULE: &str = "\
--- goal:       tiers-are-placed
--- summary:    No TIER repository is stored on fs-1 (EDITION).
--- kind:       placement
--- subject:    replica
--- repair:     relocate
--- population: replicas
--- reason:     {fileserver} is not for this tier
+-- summary: No TIER repository is stored on fs-1 (EDITION).
+-- kind:    placement
 SELECT repository_id, fileserver_id, fileserver
   FROM placements
  WHERE fileserver = 'fs-1'

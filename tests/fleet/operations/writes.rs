@@ -38,6 +38,10 @@ impl Update {
     /// Selects a private ref. The update deletes it, unless the caller sets a new value.
     fn of_private_ref(client: &mut Client, repository: &Repository) -> Option<Self> {
         let index = client.rng.index(PRIVATE_REFS);
+        Self::of_nth_ref(client, repository, index)
+    }
+
+    fn of_nth_ref(client: &mut Client, repository: &Repository, index: usize) -> Option<Self> {
         let reference = private_ref(client, index);
         let mut allowed = register(client, repository, &reference).allowed_values();
         let is_in_doubt = allowed.len() > 1;
@@ -108,6 +112,10 @@ fn commit(client: &Client, parent: Option<&str>, content: &str) -> Commit {
 
 pub fn noise(client: &mut Client) -> String {
     let length = 32 + client.rng.below(4_000);
+    noise_of_length(client, length)
+}
+
+pub fn noise_of_length(client: &mut Client, length: u64) -> String {
     (0..length).map(|_| char::from(b'!' + u8::try_from(client.rng.below(90)).unwrap())).collect()
 }
 
@@ -173,6 +181,29 @@ pub fn push(client: &mut Client, repository: &Repository) -> Option<()> {
     pushed(client, repository).map(drop)
 }
 
+/// Pushes a commit with this content to the private ref with this index.
+pub fn advance(
+    client: &mut Client,
+    repository: &Repository,
+    index: usize,
+    content: &str,
+) -> Option<()> {
+    let mut update = Update::of_nth_ref(client, repository, index)?;
+    update.new = Some(commit(client, update.old.as_deref(), content).id);
+    let (outcome, _) = send_push(client, repository, &update);
+    update.record(client, repository, outcome).map(drop)
+}
+
+/// Deletes the private ref with this index, unless an earlier try did.
+pub fn delete(client: &mut Client, repository: &Repository, index: usize) -> Option<()> {
+    let update = Update::of_nth_ref(client, repository, index)?;
+    if update.old.is_none() {
+        return Some(());
+    }
+    let (outcome, _) = send_push(client, repository, &update);
+    update.record(client, repository, outcome).map(drop)
+}
+
 pub fn push_with_lfs(client: &mut Client, repository: &Repository) -> Option<()> {
     let mut update = Update::of_private_ref(client, repository)?;
     let object = lfs::upload(client, repository)?;
@@ -197,10 +228,29 @@ pub fn push_shared(client: &mut Client, repository: &Repository) -> Option<()> {
 
 /// Commits to a private ref, or deletes it.
 fn written_through_api(client: &mut Client, repository: &Repository) -> Option<Update> {
-    let mut update = Update::of_private_ref(client, repository)?;
+    let update = Update::of_private_ref(client, repository)?;
+    let is_deletion = client.rng.below(5) == 0;
+    send_to_api(client, repository, update, is_deletion)
+}
+
+pub fn advance_through_api(
+    client: &mut Client,
+    repository: &Repository,
+    index: usize,
+) -> Option<()> {
+    let update = Update::of_nth_ref(client, repository, index)?;
+    send_to_api(client, repository, update, false).map(drop)
+}
+
+fn send_to_api(
+    client: &mut Client,
+    repository: &Repository,
+    mut update: Update,
+    is_deletion: bool,
+) -> Option<Update> {
     let old = update.old.clone()?;
     let branch = update.reference.trim_start_matches("refs/heads/");
-    let (method, route, body) = if client.rng.below(5) == 0 {
+    let (method, route, body) = if is_deletion {
         ("DELETE", format!("git/refs/heads/{branch}"), json!({ "expected_head": old }))
     } else {
         let content = noise(client);

@@ -1,6 +1,6 @@
-//! The cookbook's six main recipes, one at a time and all together.
+//! The cookbook's first steps, and six of its recipes, one at a time and all together.
 
-use super::{PolicyFleet, arguments, blocks, goal_name, preferred_database, recipe};
+use super::{PolicyFleet, arguments, blocks, preferred_database};
 use crate::push_events::read_event;
 use serde_json::Value;
 use std::io::Write as _;
@@ -9,28 +9,27 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 use trued_testkit::engine::TestDatabase;
 use trued_testkit::git::{git, git_client_ok};
-use trued_testkit::goals::{builtin, write_file};
+use trued_testkit::goals::{builtin, run_confirmed, write_file};
 use trued_testkit::plans;
+use trued_testkit::recipes::{Recipe, recipe};
 
-pub(super) const RESIDENCY: &str = "Keep repositories in the EU";
+const RESIDENCY: &str = "Keep repositories in the EU";
 const TIERS: &str = "Move unused repositories";
 const QUIET_HOURS: &str = "Repack only at night";
-const EXPIRY: &str = "Delete temporary repositories";
 const OVERSIZED: &str = "Notify once";
-const HOT: &str = "Move a hot repository";
 
 const NIGHT: &str = "01:00-05:00";
 
 /// The fileservers with neither a hard disk nor a place outside the EU.
 const FAST_IN_EU: [usize; 4] = [1, 2, 4, 5];
 
-fn oversized_recipe() -> String {
-    recipe(OVERSIZED).replace("size = 5GiB", "size = 400KiB")
+fn oversized_recipe() -> Recipe {
+    recipe("sizes-are-modest").replace("size = 5GiB", "size = 400KiB")
 }
 
 /// All agents report the load of the one machine, so only the traffic can tell them apart.
-fn hot_recipe() -> String {
-    recipe(HOT).replace("load = 32", "load = 0")
+fn hot_recipe() -> Recipe {
+    recipe("hot-replicas-move").replace("load = 32", "load = 0")
 }
 
 /// Returns times between two offsets from the current hour in UTC. Berlin is one or two hours
@@ -86,6 +85,11 @@ impl Receiver {
 }
 
 impl PolicyFleet {
+    fn put_two_zones_in_the_eu(&self) {
+        let command = "trued fileserver label fs-1 fs-2 fs-4 fs-5 fs-7 fs-8 fs-10 region=eu";
+        self.fleet.run_ok(&arguments(command));
+    }
+
     /// Makes the repositories named `*/old` 91 days old and unused.
     fn age_old_repositories(&self) {
         self.query(
@@ -104,9 +108,9 @@ impl PolicyFleet {
                WHERE repository_id IN (SELECT id FROM repositories WHERE name = 'team/hot')",
         );
         self.query(
-            r"INSERT INTO traffic_minutes (minute, fileserver_id, dimension, name, bucket,
-                                           repository_id, requests, cpu_ms, bytes, wait_ms,
-                                           cache_hits, queued, shed)
+            r"INSERT INTO traffic (minute, fileserver_id, dimension, name, bucket,
+                                   repository_id, requests, cpu_ms, bytes, wait_ms,
+                                   cache_hits, queued, shed)
               SELECT p.created_at, min(r.fileserver_id), 'repository', CAST(p.id AS TEXT), 0,
                      p.id, 1, 3600000, 0, 0, 0, 0, 0
                 FROM repositories p
@@ -165,6 +169,22 @@ impl PolicyFleet {
 }
 
 #[test]
+fn first_policy_works_as_the_guide_says() {
+    let directory = tempfile::tempdir().unwrap();
+    let database = TestDatabase::sqlite(directory.path());
+    let test = PolicyFleet::start(directory.path(), &database.url, &[1, 2, 3, 4], "100GiB");
+    test.run_commands("# Set a policy");
+    write_file(directory.path(), "eu-stays-in-eu.sql", &recipe("eu-stays-in-eu").text);
+
+    // Without a terminal, flags answer the question.
+    let apply = format!("apply --yes {}/", directory.path().display());
+    for line in blocks(RESIDENCY, "sh").concat().replace("apply ", &apply).lines() {
+        run_confirmed(&arguments(line), |arguments| test.fleet.run(arguments));
+    }
+    assert_eq!(test.holders("eu/shop"), [1, 2, 3]);
+}
+
+#[test]
 fn residency_tier_and_load_recipes_converge() {
     let directory = tempfile::tempdir().unwrap();
     let database = TestDatabase::sqlite(directory.path());
@@ -174,8 +194,8 @@ fn residency_tier_and_load_recipes_converge() {
     test.import(100, &["eu/api", "team/old", "team/hot"]);
     test.age_old_repositories();
 
-    test.run_commands(RESIDENCY);
-    let plan = test.enforce_with_deletions(recipe(RESIDENCY));
+    test.put_two_zones_in_the_eu();
+    let plan = test.enforce_with_deletions(&recipe("eu-stays-in-eu"));
     assert_eq!(plans::figure(&plan, "moved"), 1, "{plan:#}");
     assert_eq!(plans::subjects(&plan, "deleted"), 1, "{plan:#}");
     test.wait_until("the copy outside the EU is purged", || {
@@ -183,7 +203,7 @@ fn residency_tier_and_load_recipes_converge() {
     });
 
     test.run_commands(TIERS);
-    test.enforce(recipe(TIERS));
+    test.enforce(&recipe("unused-on-hdd"));
     test.assert_only_on("team/old", &[7, 8, 9, 10]);
     test.assert_only_on("eu/api", &FAST_IN_EU);
 
@@ -212,11 +232,11 @@ fn expiry_notification_and_window_recipes_converge() {
     test.import(512 << 10, &["large/a", "large/b"]);
     test.age_old_repositories();
 
-    let plan = test.plan(recipe(EXPIRY));
+    let plan = test.plan(&recipe("tmp-expires"));
     assert_eq!(plan["review"]["confirmation"], 1, "{plan:#}");
     assert_eq!(plans::subjects(&plan, "deleted"), 1, "{plan:#}");
     test.fleet.run_ok(&["repo", "create", "tmp/new"]);
-    test.install(recipe(EXPIRY));
+    test.install(&recipe("tmp-expires"));
     test.converge();
     let removed = "SELECT removed_name FROM repositories WHERE removed_at IS NOT NULL";
     assert_eq!(test.query(removed), ["tmp/old"]);
@@ -271,14 +291,19 @@ fn six_recipes_converge_together_in_three_zones() {
              SET created_at = created_at - 2 * 86400000, last_used_at = created_at - 2 * 86400000
            WHERE name = 'tmp/young'",
     );
-    test.run_commands(RESIDENCY);
+    test.put_two_zones_in_the_eu();
     test.run_commands(TIERS);
     test.set_quiet_hours(&closed_hours());
 
-    let oversized = oversized_recipe();
-    let hot = hot_recipe();
-    let texts = [recipe(RESIDENCY), recipe(TIERS), recipe(EXPIRY), &oversized, &hot];
-    let paths = texts.map(|text| format!("goals/{}.sql", goal_name(text)));
+    let goals = [
+        recipe("eu-stays-in-eu"),
+        recipe("unused-on-hdd"),
+        recipe("tmp-expires"),
+        oversized_recipe(),
+        hot_recipe(),
+    ];
+    let paths = goals.each_ref().map(Recipe::path);
+    let texts = goals.iter().map(|goal| goal.text.as_str());
     let files: Vec<_> = paths.iter().map(String::as_str).zip(texts).collect();
     let drafts = directory.path().join("drafts");
     for (path, text) in &files {
@@ -287,7 +312,7 @@ fn six_recipes_converge_together_in_three_zones() {
     let before = test.live_replicas().without_repository("tmp/young");
     let plan = test.fleet.json(&["plan", drafts.to_str().unwrap()]);
     test.fleet.apply(&files);
-    test.evaluate(&texts.map(|text| goal_name(text).to_owned()));
+    test.evaluate(&goals.map(|goal| goal.name));
     test.converge();
     plans::assert_predicted(&plan, &before, &test.live_replicas());
 

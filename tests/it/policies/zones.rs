@@ -1,7 +1,6 @@
 //! Zones and strict rules while fileservers fail, join and leave.
 
-use super::cookbook::RESIDENCY;
-use super::{PolicyFleet, preferred_database, recipe};
+use super::{PolicyFleet, preferred_database};
 use crate::router::http_get;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -11,6 +10,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 use trued_testkit::engine::TestDatabase;
 use trued_testkit::git::{git, git_client_ok};
+use trued_testkit::recipes::recipe;
 use trued_testkit::source::heavy;
 
 /// Searches directories for a sequence of bytes until it is stopped or finds them.
@@ -162,7 +162,7 @@ fn strictly_placed_objects_never_reach_a_forbidden_disk() {
     test.add_in_zones(1..=4, "16MiB");
     test.fleet.add_router("rt-1", &[]);
     test.fleet.run_ok(&["fileserver", "label", "fs-1", "fs-2", "fs-4", "region=eu"]);
-    test.install(recipe(RESIDENCY));
+    test.install(&recipe("eu-stays-in-eu"));
 
     // Git stores incompressible bytes as they are, in packs and in loose objects.
     let source = heavy(directory.path(), "secret", 1 << 20);
@@ -214,16 +214,13 @@ fn strictly_placed_objects_never_reach_a_forbidden_disk() {
 }
 
 const CONFINED: &str = "\
--- goal: confined
 -- summary: Repositories with the prefix or label eu avoid fs-3.
 -- kind: strict-placement
--- subject: replica
--- repair: relocate
 --
 SELECT p.repository_id, p.fileserver_id
   FROM placements p
   LEFT JOIN repository_labels l ON l.repository_id = p.repository_id AND l.key = 'region'
- WHERE p.fileserver = 'fs-3' AND (l.value = 'eu' OR p.repository LIKE 'eu/%');
+ WHERE p.fileserver = 'fs-3' AND (l.value = 'eu' OR p.owner = 'eu');
 ";
 
 #[test]
@@ -231,7 +228,8 @@ fn initial_labels_obey_a_strict_rule_and_later_changes_announce_a_move() {
     let directory = tempfile::tempdir().unwrap();
     let database = TestDatabase::sqlite(directory.path());
     let test = PolicyFleet::start(directory.path(), &database.url, &[1, 2, 3], "100GiB");
-    test.install(CONFINED);
+    test.fleet.apply(&[("goals/confined.sql", CONFINED)]);
+    test.evaluate(&["confined".to_owned()]);
     let source = heavy(directory.path(), "source", 100);
     let source = source.to_str().unwrap();
     test.fleet.run_ok(&["repo", "create", "created", "--label", "region=eu"]);

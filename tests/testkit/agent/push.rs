@@ -455,7 +455,9 @@ async fn stage(agent: FakeAgent, ingest: String, body: Body) -> Response {
             if replica.ingests.contains(&ingest) {
                 let sizes = IngestSizes { replica: ByteSize::ZERO, staged: bytes };
                 let rejected = Vec::new();
-                done_response(&IngestResult { bytes, objects: 1, rejected, ancestry, sizes })
+                // An empty pack has a header and a checksum.
+                let objects = i64::from(![0, 32].contains(&bytes.as_u64()));
+                done_response(&IngestResult { bytes, objects, rejected, ancestry, sizes })
             } else {
                 reject(RpcErrorCode::NotFound)
             }

@@ -1,25 +1,15 @@
 //! The PostgreSQL role for dashboards. `trued migrate` creates and updates it, like the goals role.
 //!
-//! The role can read the published views, which run with their owner's privileges, but not the
-//! underlying tables. It has no password until an operator sets one. A statement timeout and a
-//! connection limit protect the database from expensive panels.
+//! The role reads the same tables and views as goals. It has no password until an operator sets
+//! one. A statement timeout and a connection limit protect the database from expensive panels.
 
-use trued_model::published::DASHBOARDS;
-
-use crate::goals_role::{RoleStatus, error_message, execute_statements};
+use crate::goals_role::{RoleStatus, error_message, execute_statements, grant_published};
 use crate::{Database, Pools, Result};
 
 /// Generates the setup statements on the server, so that identifiers are quoted correctly. The
 /// first column marks statements that must succeed.
 const STATEMENTS: &str = r"/* dashboards_role::statements, postgres */
-    WITH me AS (
-      SELECT 'trued_dashboards_' || oid AS role,
-             datname::text AS base,
-             current_schema()::text AS place
-        FROM pg_database
-       WHERE datname = current_database()
-    ),
-    published AS (SELECT unnest(CAST($1 AS TEXT[])) AS relname)
+    WITH me AS (SELECT CAST($1 AS TEXT) AS role)
     SELECT must, statement
       FROM (SELECT 1, TRUE, format('CREATE ROLE %I LOGIN CONNECTION LIMIT 20', role)
               FROM me
@@ -29,23 +19,7 @@ const STATEMENTS: &str = r"/* dashboards_role::statements, postgres */
               FROM me
              UNION ALL
             SELECT 2, FALSE, format('ALTER ROLE %I SET statement_timeout = %L', role, '30s')
-              FROM me
-             UNION ALL
-            SELECT 3, FALSE, format('GRANT CONNECT ON DATABASE %I TO %I', base, role)
-              FROM me
-             UNION ALL
-            SELECT 3, FALSE, format('GRANT USAGE ON SCHEMA %I TO %I', place, role)
-              FROM me
-             UNION ALL
-            SELECT 4, TRUE, format('REVOKE ALL ON ALL TABLES IN SCHEMA %I FROM %I', place, role)
-              FROM me
-             UNION ALL
-            SELECT 4, TRUE,
-                   format('REVOKE ALL ON ALL SEQUENCES IN SCHEMA %I FROM %I', place, role)
-              FROM me
-             UNION ALL
-            SELECT 5, TRUE, format('GRANT SELECT ON %I.%I TO %I', place, relname, role)
-              FROM me, published) AS s (step, must, statement)
+              FROM me) AS s (step, must, statement)
      ORDER BY step, statement";
 
 /// Creates the role or resets its privileges. Leaves its password unchanged.
@@ -66,12 +40,7 @@ async fn grant_privileges(pool: &sqlx::PgPool) -> std::result::Result<String, sq
         .execute(&mut *tx)
         .await?;
 
-    let views: Vec<String> = DASHBOARDS.iter().map(|name| (*name).to_owned()).collect();
-    let statements: Vec<(bool, String)> =
-        sqlx::query_as(STATEMENTS).bind(views).fetch_all(&mut *tx).await?;
-    execute_statements(&mut tx, statements).await?;
-
-    let role = sqlx::query_scalar(
+    let role: String = sqlx::query_scalar(
         r"/* dashboards_role::name, postgres */
           SELECT 'trued_dashboards_' || oid
             FROM pg_database
@@ -79,6 +48,9 @@ async fn grant_privileges(pool: &sqlx::PgPool) -> std::result::Result<String, sq
     )
     .fetch_one(&mut *tx)
     .await?;
+    let statements = sqlx::query_as(STATEMENTS).bind(&role).fetch_all(&mut *tx).await?;
+    execute_statements(&mut tx, statements).await?;
+    grant_published(&mut tx, &role).await?;
     tx.commit().await?;
     Ok(role)
 }

@@ -12,7 +12,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use sqlx::postgres::{PgConnectOptions, PgPool};
 use sqlx::types::Json;
 use sqlx::{Acquire as _, ConnectOptions as _};
-use trued_model::published::PUBLISHED;
+use trued_model::published;
 
 use crate::{Database, Pools, Result, SqlContext};
 
@@ -167,7 +167,7 @@ const STATEMENTS: &str = r"/* goals_role::statements, postgres */
     WITH me AS (
       SELECT CAST($1 AS TEXT) AS role,
              CAST($2 AS TEXT) AS verifier,
-             CAST($5 AS BOOLEAN) AS kept,
+             CAST($4 AS BOOLEAN) AS kept,
              current_schema()::text AS place,
              current_database()::text AS base,
              (SELECT rolsuper FROM pg_roles WHERE rolname = current_user) AS super,
@@ -185,11 +185,6 @@ const STATEMENTS: &str = r"/* goals_role::statements, postgres */
          AND EXISTS (SELECT 1
                        FROM aclexplode(coalesce(p.proacl, acldefault('f', p.proowner))) a
                       WHERE a.grantee = 0)
-    ),
-    published AS (
-      SELECT c.relname
-        FROM pg_class c
-       WHERE c.relnamespace = current_schema()::regnamespace AND c.relname = ANY($4)
     )
     SELECT must, statement
       FROM (SELECT 1, TRUE, format('CREATE ROLE %I LOGIN', role)
@@ -225,33 +220,17 @@ const STATEMENTS: &str = r"/* goals_role::statements, postgres */
             SELECT 5, FALSE, format('REVOKE ALL ON DATABASE %I FROM %I', base, role)
               FROM me
              UNION ALL
-            SELECT 6, FALSE, format('GRANT CONNECT ON DATABASE %I TO %I', base, role)
+            SELECT 6, FALSE, format('GRANT CREATE, USAGE ON SCHEMA %I TO %I', place, owner)
               FROM me
              UNION ALL
-            SELECT 7, FALSE, format('GRANT CREATE, USAGE ON SCHEMA %I TO %I', place, owner)
+            SELECT 7, FALSE, format('REVOKE CREATE ON SCHEMA %I FROM PUBLIC, %I', place, role)
               FROM me
              UNION ALL
-            SELECT 8, FALSE, format('REVOKE CREATE ON SCHEMA %I FROM PUBLIC, %I', place, role)
-              FROM me
-             UNION ALL
-            SELECT 8, FALSE, format('GRANT USAGE ON SCHEMA %I TO %I', place, role)
-              FROM me
-             UNION ALL
-            SELECT 9, TRUE, format('REVOKE ALL ON ALL TABLES IN SCHEMA %I FROM %I', place, role)
-              FROM me
-             UNION ALL
-            SELECT 9, TRUE,
-                   format('REVOKE ALL ON ALL SEQUENCES IN SCHEMA %I FROM %I', place, role)
-              FROM me
-             UNION ALL
-            SELECT 10, TRUE, format('GRANT SELECT ON %I.%I TO %I', place, relname, role)
-              FROM me, published
-             UNION ALL
-            SELECT 11, FALSE,
+            SELECT 8, FALSE,
                    format('GRANT EXECUTE ON FUNCTION %s TO %I, %I', name, owner, current_user)
               FROM me, acting
              UNION ALL
-            SELECT 12, FALSE, format('REVOKE EXECUTE ON FUNCTION %s FROM PUBLIC', name)
+            SELECT 9, FALSE, format('REVOKE EXECUTE ON FUNCTION %s FROM PUBLIC', name)
               FROM me, acting) AS s (step, must, statement)
      ORDER BY step, statement";
 
@@ -269,17 +248,57 @@ async fn grant_privileges(
         .execute(&mut *tx)
         .await?;
 
-    let published: Vec<String> = PUBLISHED.iter().map(|name| (*name).to_owned()).collect();
     let statements: Vec<(bool, String)> = sqlx::query_as(STATEMENTS)
         .bind(role)
         .bind(verifier)
         .bind(UNSAFE_FUNCTIONS)
-        .bind(published)
         .bind(reuses_password)
         .fetch_all(&mut *tx)
         .await?;
     execute_statements(&mut tx, statements).await?;
+    grant_published(&mut tx, role).await?;
     tx.commit().await
+}
+
+/// Like [`STATEMENTS`], for the privileges that goals and dashboards have in common.
+const PUBLISHED_GRANTS: &str = r"/* goals_role::published_grants, postgres */
+    WITH me AS (
+      SELECT CAST($1 AS TEXT) AS role,
+             current_schema()::text AS place,
+             current_database()::text AS base
+    ),
+    published AS (
+      SELECT c.relname
+        FROM pg_class c
+       WHERE c.relnamespace = current_schema()::regnamespace AND c.relname = ANY($2)
+    )
+    SELECT must, statement
+      FROM (SELECT 1, FALSE, format('GRANT CONNECT ON DATABASE %I TO %I', base, role)
+              FROM me
+             UNION ALL
+            SELECT 1, FALSE, format('GRANT USAGE ON SCHEMA %I TO %I', place, role)
+              FROM me
+             UNION ALL
+            SELECT 2, TRUE, format('REVOKE ALL ON ALL TABLES IN SCHEMA %I FROM %I', place, role)
+              FROM me
+             UNION ALL
+            SELECT 2, TRUE,
+                   format('REVOKE ALL ON ALL SEQUENCES IN SCHEMA %I FROM %I', place, role)
+              FROM me
+             UNION ALL
+            SELECT 3, TRUE, format('GRANT SELECT ON %I.%I TO %I', place, relname, role)
+              FROM me, published) AS s (step, must, statement)
+     ORDER BY step, statement";
+
+/// Lets a role read the published tables and views, and no others.
+pub(crate) async fn grant_published(
+    tx: &mut sqlx::Transaction<'_, sqlx::Postgres>,
+    role: &str,
+) -> std::result::Result<(), sqlx::Error> {
+    let names: Vec<String> = published::names().map(str::to_owned).collect();
+    let statements =
+        sqlx::query_as(PUBLISHED_GRANTS).bind(role).bind(names).fetch_all(&mut **tx).await?;
+    execute_statements(tx, statements).await
 }
 
 /// Runs `(required, statement)` pairs in order, ignoring failures of optional statements.

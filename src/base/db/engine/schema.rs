@@ -145,7 +145,9 @@ fn map_migrate_error(error: MigrateError) -> DatabaseError {
         ),
         MigrateError::VersionMismatch(version) => DatabaseError::SchemaVersion(format!(
             "migration {version} in the database differs from the one in this binary; they come \
-             from different builds"
+             from different builds. Run the build that created it, or rebuild it from the \
+             fileservers' disks: run `trued migrate` on a new database, then `trued inventory \
+             import`"
         )),
         MigrateError::Execute(source) | MigrateError::ExecuteMigration(source, _) => {
             DatabaseError::Sql { context: "migrating the database", source }

@@ -670,7 +670,6 @@ async fn postpone_findings(
              AND state IN ('ready', 'waiting')
              AND repair IS NOT NULL
              AND repaired_at IS NULL
-             AND eligible_evaluation IS NULL
           RETURNING id",
         r"/* attempts::defer_findings, postgres */
           UPDATE findings
@@ -682,7 +681,6 @@ async fn postpone_findings(
              AND state IN ('ready', 'waiting')
              AND repair IS NOT NULL
              AND repaired_at IS NULL
-             AND eligible_evaluation IS NULL
           RETURNING id",
     );
     tx.query(sql)

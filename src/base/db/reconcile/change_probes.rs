@@ -1,5 +1,7 @@
-//! Derives goal events from rows that other processes write anyway, so that triggers need neither
-//! Redis nor an additional write.
+//! Derives goal events from the data, so that they need no Redis and no writer can forget one.
+//!
+//! Most changes leave a timestamp in their rows. For the others, such as a rename, the schema's
+//! triggers record the time in `counters`.
 //!
 //! To stay cheap, a probe examines at most 1,000 rows of the table that it watches, or only looks
 //! up index entries. A change that a probe misses waits for the scheduled evaluation.
@@ -12,7 +14,7 @@ use trued_model::goal::GoalEvent;
 use crate::{Database, Result, SqlContext};
 
 /// Statements that return whether their event occurred after `$1`.
-const PROBES: [(GoalEvent, &str); 9] = [
+const PROBES: [(GoalEvent, &str); 10] = [
     (
         GoalEvent::ReplicaStale,
         r"/* change_probes::replica_stale */
@@ -79,6 +81,13 @@ const PROBES: [(GoalEvent, &str); 9] = [
                           WHERE state IN ('missing', 'corrupt', 'lost', 'purging')
                             AND checked_at > $1)",
     ),
+    (
+        GoalEvent::UsageChanged,
+        r"/* change_probes::push_closed */
+          SELECT max(closed_at) IS NOT NULL
+            FROM pushes
+           WHERE closed_at > $1",
+    ),
     // A burst is more than 20 pushes to one repository since a minute (60000 ms) before `$1`.
     // Reports only its 21st push and every 20th version after it.
     (
@@ -128,23 +137,22 @@ const PROBES: [(GoalEvent, &str); 9] = [
 /// [`goals_with_repairs`].
 pub async fn events_since(db: &Database, since: Timestamp) -> Result<BTreeSet<GoalEvent>> {
     let context = "probing for events";
-    let actions: Vec<String> = db
+    // A time in the future predates a backward clock step, and would be reported until then.
+    let recorded: Vec<String> = db
         .read(
-            r"/* change_probes::audited */
-              SELECT DISTINCT action
-                FROM (SELECT at, action
-                        FROM audit_log
-                       ORDER BY id DESC
-                       LIMIT 1000) newest
-               WHERE newest.at > $1",
+            r"/* change_probes::recorded */
+              SELECT replace(name, 'event@', '')
+                FROM counters
+               WHERE name LIKE 'event@%'
+                 AND value > $1
+                 AND value <= (SELECT now FROM clock)",
         )
         .bind(since)
         .scalars()
         .await
         .sql_context(context)?;
 
-    let mut events: BTreeSet<_> =
-        actions.iter().flat_map(|action| audited_events(action)).copied().collect();
+    let mut events: BTreeSet<_> = recorded.iter().filter_map(|name| name.parse().ok()).collect();
     for (event, sql) in PROBES {
         let occurred: bool = db.read(sql).bind(since).scalar().await.sql_context(context)?;
         if occurred {
@@ -152,20 +160,6 @@ pub async fn events_since(db: &Database, since: Timestamp) -> Result<BTreeSet<Go
         }
     }
     Ok(events)
-}
-
-/// Returns the events that an action in the audit log implies.
-fn audited_events(action: &str) -> &'static [GoalEvent] {
-    match action.split_once('.') {
-        Some(("fileserver", _)) => &[GoalEvent::FileserverChanged],
-        Some(("repo", "set-replicas" | "undelete")) => {
-            &[GoalEvent::RepositoryChanged, GoalEvent::ReplicationChanged]
-        }
-        Some(("repo", "create" | "import" | "rename" | "label" | "remove")) => {
-            &[GoalEvent::RepositoryChanged]
-        }
-        _ => &[],
-    }
 }
 
 /// Returns the goals with a successful attempt that no evaluation has checked yet. Omits goals

@@ -19,7 +19,7 @@ use crate::engine::transaction::{Tx, retry_conflicts};
 use crate::engine::values::{Ids, Strings};
 use crate::{Database, Result, SqlContext};
 
-pub use merge::{BreakerCheck, FLOOD_THRESHOLD, FindingMerge, MergeParams, MergeSummary};
+pub use merge::{FLOOD_THRESHOLD, FindingMerge, MergeParams, MergeSummary};
 
 mod merge;
 
@@ -713,8 +713,7 @@ async fn try_retry(db: &Database, ids: &Ids, actor: ActionContext<'_>) -> Result
              AND (state = 'stuck'
                   OR (state = 'waiting'
                       AND repair IS NOT NULL
-                      AND repaired_at IS NULL
-                      AND eligible_evaluation IS NULL))
+                      AND repaired_at IS NULL))
           RETURNING id",
         r"/* findings::retry, postgres */
           UPDATE findings
@@ -728,8 +727,7 @@ async fn try_retry(db: &Database, ids: &Ids, actor: ActionContext<'_>) -> Result
              AND (state = 'stuck'
                   OR (state = 'waiting'
                       AND repair IS NOT NULL
-                      AND repaired_at IS NULL
-                      AND eligible_evaluation IS NULL))
+                      AND repaired_at IS NULL))
           RETURNING id",
     );
     let reset: Vec<i64> =

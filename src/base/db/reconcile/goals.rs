@@ -77,11 +77,12 @@ pub(crate) async fn replace_all(tx: &mut Tx, goals: &[GoalRegistration]) -> Resu
               VALUES ($1, 'unknown', $2, $3)
                   ON CONFLICT (goal) DO UPDATE
                  SET digest = excluded.digest,
+                     duration_ms = NULL,
                      severity = excluded.severity",
         )
         .bind(goal)
         .bind(digest)
-        .bind(severity.map(|severity| severity.as_str().to_owned()))
+        .bind(severity.map(|severity| severity.level().as_str().to_owned()))
         .execute()
         .await
         .sql_context(context)?;
@@ -155,6 +156,20 @@ pub async fn population(db: &Database, goal: &str) -> Result<Option<i64>> {
         .await
         .sql_context("reading a goal's population")?;
     Ok(found.flatten())
+}
+
+/// Whether no repository is left because the last one was removed. A table that was wiped leaves
+/// neither a removed repository nor a tombstone.
+pub async fn all_repositories_removed(db: &Database) -> Result<bool> {
+    db.read(
+        r"/* goals::all_repositories_removed */
+          SELECT (SELECT max(id) FROM repositories WHERE removed_at IS NULL) IS NULL
+             AND ((SELECT max(id) FROM repositories) IS NOT NULL
+                  OR (SELECT max(repository_id) FROM tombstones) IS NOT NULL)",
+    )
+    .scalar()
+    .await
+    .sql_context("looking for a repository")
 }
 
 /// Stores the number of subjects that a completed evaluation examined. `None` clears it, so that a

@@ -187,11 +187,11 @@ const EXPIRE_OBSERVATIONS: &str = r"/* history::observations */
               LIMIT $2)";
 
 const EXPIRE_TRAFFIC: &str = r"/* history::traffic */
-    DELETE FROM traffic_minutes
+    DELETE FROM traffic
      WHERE minute < $1
        AND (minute, fileserver_id, dimension, name, bucket) IN (
              SELECT minute, fileserver_id, dimension, name, bucket
-               FROM traffic_minutes
+               FROM traffic
               WHERE minute < $1
               ORDER BY minute
               LIMIT $2)";

@@ -9,7 +9,7 @@ use trued_model::revision::{DefinitionFiles, ReplicationPolicy, Revision, Revisi
 use crate::audit::{AuditEvent, PendingAuditEntry};
 use crate::engine::transaction::{Tx, retry_conflicts};
 use crate::goals::{self, GoalRegistration};
-use crate::{Database, Result, SqlContext, budgets, fleet_settings, routing_rules};
+use crate::{Database, Result, SqlContext, budgets, fleet_settings, routing_rules, storage_limits};
 
 /// Returns the number of the revision in force, or 0 if there is none.
 pub async fn latest_number(db: &Database) -> Result<i64> {
@@ -146,6 +146,8 @@ pub struct NewRevision {
     pub routing_rules: Option<String>,
     /// The goals that may delete. Their pauses lose their expiry.
     pub deleting_goals: Vec<String>,
+    /// The goals whose findings refuse growth.
+    pub storage_limits: Vec<String>,
     /// Whether the revision confirms the goals after a rebuild.
     pub by_operator: bool,
 }
@@ -185,6 +187,7 @@ async fn try_store(db: &Database, new: &NewRevision) -> Result<Option<Revision>>
     insert_files(&mut tx, revision.number, "operator", &new.files.operator).await?;
     goals::replace_all(&mut tx, &new.goals).await?;
     update_goals(&mut tx, new).await?;
+    storage_limits::register(&mut tx, &new.storage_limits).await?;
     for goal in &new.deleting_goals {
         crate::exceptions::keep_paused(&mut tx, goal).await?;
     }

@@ -1,4 +1,4 @@
-//! Reads the availability of repositories from the views `repository_health` and
+//! Reads the availability of repositories from the views `repository_redundancy` and
 //! `impaired_repositories`.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -203,11 +203,11 @@ pub async fn of(
     let sql = db.engine().sql(
         r"/* report::availability::of, sqlite */
           SELECT repository_id, availability
-            FROM repository_health
+            FROM repository_redundancy
            WHERE repository_id IN (SELECT value FROM json_each($1))",
         r"/* report::availability::of, postgres */
           SELECT repository_id, availability
-            FROM repository_health
+            FROM repository_redundancy
            WHERE repository_id = ANY($1)",
     );
     let rows: Vec<(RepositoryId, Availability)> = db
@@ -257,7 +257,7 @@ pub async fn count_loss(
     Ok(())
 }
 
-/// Returns names with their availability without `lost`, by the rules of `repository_health`, or
+/// Returns names with their availability without `lost`, as `repository_redundancy` defines it, or
 /// with `None` if the write quorum survives. So that each repository counts once, it is returned
 /// only if `fileserver` has the lowest ID among the lost holders of its current copies.
 async fn after_loss(

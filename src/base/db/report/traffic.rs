@@ -155,7 +155,7 @@ pub async fn is_cheap_to_rank(db: &Database, since: Timestamp, limit: i64) -> Re
             r"/* report::traffic::is_cheap_to_rank */
               SELECT count(*)
                 FROM (SELECT minute
-                        FROM traffic_minutes
+                        FROM traffic
                        WHERE minute >= $1
                        ORDER BY minute
                        LIMIT $2) AS s",

@@ -8,7 +8,7 @@ use trued_model::traffic::{Account, TrafficMinute, TrafficTotals};
 
 use crate::{Database, Result, SqlContext};
 
-/// A row of `traffic_minutes`, without its fileserver.
+/// A row of `traffic`, without its fileserver.
 #[derive(Serialize)]
 struct TrafficRow {
     minute: Timestamp,
@@ -61,7 +61,7 @@ pub async fn record(
     let rows: Vec<_> = minutes.iter().flat_map(rows_of).collect();
     let sql = db.engine().sql(
         r"/* traffic_minutes::record, sqlite */
-          INSERT INTO traffic_minutes
+          INSERT INTO traffic
                  (minute, fileserver_id, dimension, name, bucket, repository_id, requests,
                   cpu_ms, bytes, wait_ms, cache_hits, queued, shed, failed, duration_ms)
           SELECT value->>'minute',
@@ -91,9 +91,9 @@ pub async fn record(
                  shed = excluded.shed,
                  failed = excluded.failed,
                  duration_ms = excluded.duration_ms
-           WHERE excluded.requests > traffic_minutes.requests",
+           WHERE excluded.requests > traffic.requests",
         r"/* traffic_minutes::record, postgres */
-          INSERT INTO traffic_minutes
+          INSERT INTO traffic
                  (minute, fileserver_id, dimension, name, bucket, repository_id, requests,
                   cpu_ms, bytes, wait_ms, cache_hits, queued, shed, failed, duration_ms)
           SELECT v.minute, $1, v.dimension, v.name, v.bucket, v.repository_id, v.requests,
@@ -123,7 +123,7 @@ pub async fn record(
                  shed = excluded.shed,
                  failed = excluded.failed,
                  duration_ms = excluded.duration_ms
-           WHERE excluded.requests > traffic_minutes.requests",
+           WHERE excluded.requests > traffic.requests",
     );
     db.write(sql)
         .bind(fileserver)

@@ -3,7 +3,7 @@
 use sqlx::{SqlSafeStr as _, SqlStr};
 use trued_model::Timestamp;
 use trued_model::id::{FileserverId, RepositoryId};
-use trued_model::published::PUBLISHED;
+use trued_model::published;
 
 use super::SimulationDatabase;
 use crate::engine::transaction::Tx;
@@ -13,23 +13,15 @@ const CONTEXT: &str = "copying the database for a plan";
 /// Rows per table. A table with more is reported as cut.
 const MAX_ROWS: usize = 100_000;
 /// Tables that are large even in a small fleet, and that no simulated step reads.
-const MAY_BE_CUT: [&str; 2] = ["lfs_objects", "traffic_minutes"];
+const MAY_BE_CUT: [&str; 2] = ["lfs_objects", "traffic"];
 const MAX_BYTES: usize = 128 << 20;
 /// Tables of which only the newest rows are copied.
 const HISTORIES: [&str; 6] =
     ["attempt_history", "audit_log", "evaluations", "finding_history", "webhook_events", "pushes"];
 const HISTORY_ROWS: i64 = 10_000;
-/// Published tables that the copy derives, or that belong to running processes.
-const NOT_COPIED: [&str; 8] = [
-    "candidates",
-    "clock",
-    "counters",
-    "definition_texts",
-    "fileserver_bases",
-    "leases",
-    "revision_files",
-    "revisions",
-];
+/// Published tables that the copy derives.
+const NOT_COPIED: [&str; 5] =
+    ["candidates", "clock", "counters", "fileserver_bases", "usage_changes"];
 
 /// One consistent state of the published tables.
 #[derive(Debug)]
@@ -88,6 +80,9 @@ impl Table {
         let has_repository = self.columns.iter().any(|column| column.name == "repository_id");
         let is_sampled = match sample {
             Some(ids) if name == "repositories" => format!("id IN ({ids})"),
+            Some(ids) if name == "owners" => {
+                format!("owner IN (SELECT owner FROM repositories WHERE id IN ({ids}))")
+            }
             Some(ids) if has_repository => format!("repository_id IN ({ids})"),
             _ => "TRUE".to_owned(),
         };
@@ -98,11 +93,13 @@ impl Table {
         };
         // No router would finish an open push, which would block its repository forever.
         let is_closed = if name == "pushes" { "state IN ('committed', 'aborted')" } else { "TRUE" };
-        let order = if name == "traffic_minutes" { "ORDER BY minute DESC" } else { "" };
+        let order = if name == "traffic" { "ORDER BY minute DESC" } else { "" };
+        // The view includes the pending changes.
+        let source = if name == "owners" { "owner_usage" } else { name };
         let sql = format!(
             r"/* simulation::read_table, template */
               SELECT CAST({array}({values}) AS TEXT)
-                FROM {name}
+                FROM {source}
                WHERE {is_sampled} AND {is_recent} AND {is_closed}
                {order}
                LIMIT {MAX_ROWS}"
@@ -144,12 +141,13 @@ impl Snapshot {
         layout: &SimulationDatabase,
         sample: Option<&[RepositoryId]>,
     ) -> Result<Self> {
-        let mut names = PUBLISHED.to_vec();
+        let mut names: Vec<_> = published::names().collect();
         // Dispatch must know which programs are harmless.
         names.push("programs");
         names.retain(|name| !NOT_COPIED.contains(name));
         // The triggers on `replicas` count them by repository and rack, so those must exist.
-        names.sort_by_key(|name| *name == "replicas");
+        // Those on `lfs_objects` must find no repository, whose total is copied.
+        names.sort_by_key(|name| (*name == "replicas", *name == "repositories"));
         Self::read_tables(live, layout, sample, &names).await
     }
 
@@ -197,6 +195,10 @@ impl Snapshot {
             let query = tx.query(table.insert()).bind(json.as_str());
             query.execute().await.sql_context(CONTEXT)?;
         }
+        // The copied owners already include these repositories, and those outside a sample.
+        let sql = r"/* simulation::delete_usage_changes, simulation */
+            DELETE FROM usage_changes";
+        tx.query(sql).execute().await.sql_context(CONTEXT)?;
         Ok(())
     }
 }
@@ -220,6 +222,7 @@ async fn tables(scratch: &Database, names: &[&'static str]) -> Result<Vec<Table>
           FROM sqlite_schema s, pragma_table_info(s.name) c
          WHERE s.type = 'table'
            AND s.name = $1
+           AND NOT (s.name = 'owners' AND c.name = 'last_day_bytes')
            AND NOT (s.name = 'repositories'
                     AND c.name IN ('replica_count', 'rack_count', 'uneven_from'))";
     let mut tables = Vec::new();

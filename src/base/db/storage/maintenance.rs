@@ -207,8 +207,28 @@ async fn try_record_pack_stats(
     .execute()
     .await
     .sql_context("recording pack statistics")?;
+    lower_repository_size(&mut tx, repository).await?;
     tx.commit().await?;
     Ok(WriteOutcome::Written)
+}
+
+/// Lowers a repository's size to that of its largest replica, so that a storage limit sees the
+/// space that a repack has freed.
+async fn lower_repository_size(tx: &mut Tx, repository: RepositoryId) -> Result<()> {
+    // A push lets the recorded size of a replica lag by up to 1/32.
+    let sql = r"/* maintenance::lower_repository_size */
+        UPDATE repositories
+           SET bytes = largest.bytes
+          FROM (SELECT max(CASE
+                             WHEN r.repacked_at >= COALESCE(p.last_pushed_at, 0) THEN r.bytes
+                             ELSE r.bytes + r.bytes / 32
+                           END) AS bytes
+                  FROM replicas r
+                  JOIN repositories p ON p.id = r.repository_id
+                 WHERE r.repository_id = $1 AND r.in_sync) AS largest
+         WHERE id = $1 AND largest.bytes < repositories.bytes";
+    tx.query(sql).bind(repository).execute().await.sql_context("recording a repository's size")?;
+    Ok(())
 }
 
 /// Raises the repair epoch to a value reported by an agent, so that the next claim exceeds it.

@@ -28,6 +28,8 @@ pub struct Mirror {
     pub error: Option<String>,
     /// Describes LFS objects that could not be copied.
     pub lfs_warning: Option<String>,
+    /// The reason of the storage limit that suspends its pulls.
+    pub growth_refusal: Option<String>,
     /// When this row was read, by the database clock.
     pub now: Timestamp,
 }
@@ -50,6 +52,9 @@ pub async fn by_id(db: &Database, id: RepositoryId) -> Result<Option<Mirror>> {
         r"/* mirrors::by_id */
           SELECT m.repository_id, p.name, m.url, m.refs, m.interval_ms, m.due_at, m.generation,
                  m.created_at, m.pulled_at, m.error, m.lfs_warning,
+                 (SELECT reason
+                    FROM repository_refusals
+                   WHERE repository_id = m.repository_id) AS growth_refusal,
                  (SELECT now FROM clock) AS now
             FROM mirrors m
             JOIN repositories p ON p.id = m.repository_id
@@ -67,6 +72,9 @@ pub async fn page(db: &Database, after: RepositoryId, limit: i64) -> Result<Vec<
         r"/* mirrors::page */
           SELECT m.repository_id, p.name, m.url, m.refs, m.interval_ms, m.due_at, m.generation,
                  m.created_at, m.pulled_at, m.error, m.lfs_warning,
+                 (SELECT reason
+                    FROM repository_refusals
+                   WHERE repository_id = m.repository_id) AS growth_refusal,
                  (SELECT now FROM clock) AS now
             FROM mirrors m
             JOIN repositories p ON p.id = m.repository_id

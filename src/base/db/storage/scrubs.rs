@@ -60,8 +60,7 @@ pub(crate) async fn clear_backoff(tx: &mut Tx, id: RepositoryId, goals: &[String
                WHERE repository_id = $1
                  AND goal = $2
                  AND state IN ('waiting', 'stuck')
-                 AND repair IS NOT NULL
-                 AND eligible_evaluation IS NULL",
+                 AND repair IS NOT NULL",
         )
         .bind(id)
         .bind(goal)

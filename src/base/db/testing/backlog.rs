@@ -137,7 +137,7 @@ impl SyntheticBacklog {
         for age in (0..60_i64).rev() {
             db.write(
                 r"/* backlog::add_traffic */
-                  INSERT INTO traffic_minutes
+                  INSERT INTO traffic
                          (minute, fileserver_id, dimension, name, bucket, repository_id, requests,
                           cpu_ms, bytes, wait_ms, cache_hits, queued, shed)
                   WITH RECURSIVE n (i) AS (
@@ -172,7 +172,7 @@ impl SyntheticBacklog {
             .await
             .sql_context("populating a test database")?;
         }
-        let text = "/* backlog::analyze_traffic, postgres */ VACUUM (ANALYZE) traffic_minutes";
+        let text = "/* backlog::analyze_traffic, postgres */ VACUUM (ANALYZE) traffic";
         super::maintain(db, text).await
     }
 

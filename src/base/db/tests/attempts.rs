@@ -33,6 +33,7 @@ fn plan(repository: RepositoryId, destination: FileserverId) -> Plan {
         write_lock: false,
         path: None,
         factor_change: None,
+        moved_from: None,
         program: None,
     }
 }

@@ -1,4 +1,4 @@
-//! Tests that repositories are counted by the availability that `repository_health` defines.
+//! Tests that repositories are counted by the availability that `repository_redundancy` defines.
 
 use trued_model::fleet::Availability;
 use trued_model::id::RepositoryId;
@@ -16,7 +16,7 @@ async fn counts(db: &Database) -> Vec<i64> {
     let indexed = "SELECT repository, availability FROM impaired_repositories ORDER BY 1";
     let defined = r"
         SELECT repository, availability
-          FROM repository_health
+          FROM repository_redundancy
          WHERE availability <> 'healthy'
          ORDER BY 1";
     assert_eq!(list(indexed).await, list(defined).await);

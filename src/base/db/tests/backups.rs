@@ -33,6 +33,7 @@ async fn claim(db: &Database) -> Attempt {
         write_lock: false,
         path: None,
         factor_change: None,
+        moved_from: None,
         program: None,
     };
     attempts::enqueue(db, &[(finding, plan)]).await.unwrap();

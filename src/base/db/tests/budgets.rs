@@ -57,6 +57,7 @@ async fn lowerings(db: &Database) -> Vec<(Finding, Plan)> {
             write_lock: false,
             path: None,
             factor_change: Some(FactorChange { from: 3, to: 2 }),
+            moved_from: None,
             program: None,
         };
         (finding, plan)

@@ -362,26 +362,40 @@ on_each_engine! {
             Vec::from_iter(crate::change_probes::events_since(db, since).await.unwrap())
         };
         let on = fileservers(db, 3).await;
+        assert_eq!(probe(Timestamp::EPOCH).await, [FileserverChanged]);
+        let mark = async || {
+            let since = db.now().await.unwrap();
+            next_tick(db).await;
+            since
+        };
+        let since = mark().await;
         repository(db, "whole", 3, &on).await;
-        assert_eq!(probe(Timestamp::EPOCH).await, [], "fully replicated");
+        assert_eq!(probe(since).await, [RepositoryChanged], "fully replicated");
         repository(db, "r", 3, &on[..2]).await;
-        assert_eq!(probe(Timestamp::EPOCH).await, [ReplicationChanged]);
-        let since = db.now().await.unwrap();
-        next_tick(db).await;
-        for (action, events) in [
-            ("repo.plan-import", &[][..]),
-            ("repo.rename", &[RepositoryChanged]),
-            ("repo.set-replicas", &[RepositoryChanged, ReplicationChanged]),
-            ("fileserver.quiesce", &[FileserverChanged]),
+        let both = &[RepositoryChanged, ReplicationChanged][..];
+        assert_eq!(probe(since).await, both);
+        for (change, events) in [
+            ("UPDATE repositories SET replication_factor = 2", both),
+            ("UPDATE repositories SET replication_factor = 2, bytes = 7, version = 9", &[]),
+            ("UPDATE repositories SET name = name || '2'", &[RepositoryChanged]),
+            ("UPDATE repositories SET removed_at = 1", &[RepositoryChanged]),
+            ("UPDATE repositories SET removed_at = NULL", both),
+            ("INSERT INTO repository_labels VALUES (1, 'k', 'v')", &[RepositoryChanged]),
+            ("UPDATE repository_labels SET value = 'w'", &[RepositoryChanged]),
+            ("DELETE FROM repository_labels", &[RepositoryChanged]),
+            ("UPDATE fileservers SET intent = 'quiesce'", &[FileserverChanged]),
+            ("UPDATE fileservers SET weight = 5", &[FileserverChanged]),
+            ("UPDATE fileservers SET weight = 5, seen_at = 5, disk_used = 5", &[]),
+            ("UPDATE racks SET zone = 'z'", &[FileserverChanged]),
+            ("INSERT INTO fileserver_labels VALUES (1, 'k', 'v')", &[FileserverChanged]),
+            ("UPDATE fileserver_labels SET value = 'w'", &[FileserverChanged]),
+            ("DELETE FROM fileserver_labels", &[FileserverChanged]),
         ] {
-            let actor = "ann";
-            let subject = "r";
-            let detail = serde_json::Value::Null;
-            let entry = crate::audit::AuditEvent { actor, action, subject, reason: None, detail };
-            crate::audit::append(db, &entry).await.unwrap();
-            assert_eq!(probe(since).await, events, "{action}");
-            execute(db, "UPDATE audit_log SET at = 0").await;
+            let since = mark().await;
+            execute(db, change).await;
+            assert_eq!(probe(since).await, events, "{change}");
         }
+        let since = mark().await;
         execute(
             db,
             r"INSERT INTO attempt_history
@@ -436,8 +450,8 @@ on_each_engine! {
     // Most locales sort 'TEAM' among the names that start with 'tea'.
     async fn names_sort_bytewise_regardless_of_collation(db) {
         if db.engine() == Engine::Postgres {
-            // Simulate a database with an English collation. Views must be dropped before the
-            // column can change.
+            // Simulate a database with an English collation. Whatever depends on the column must
+            // be dropped before it can change.
             execute(
                 db,
                 r"DO $$
@@ -447,6 +461,13 @@ on_each_engine! {
                     LOOP
                       EXECUTE format('DROP VIEW IF EXISTS %I CASCADE', one);
                     END LOOP;
+                    FOR one IN SELECT tgname
+                                 FROM pg_trigger
+                                WHERE tgrelid = 'repositories'::regclass AND NOT tgisinternal
+                    LOOP
+                      EXECUTE format('DROP TRIGGER %I ON repositories', one);
+                    END LOOP;
+                    ALTER TABLE repositories DROP COLUMN owner;
                   END $$",
             )
             .await;
@@ -631,27 +652,21 @@ async fn sqlite_read_pool_cannot_write() {
 /// Every new table must be classified deliberately, because any goal can read a secret in a
 /// published table.
 #[tokio::test]
-async fn every_table_is_published_dashboard_or_private() {
-    use trued_model::published::{DASHBOARDS, PRIVATE, PUBLISHED};
+async fn every_table_is_published_or_private() {
+    use trued_model::published::{self, PRIVATE};
     let scratch = ScratchDatabase::sqlite().await.unwrap();
     let pool = sqlx::SqlitePool::connect(scratch.url()).await.unwrap();
     let names: Vec<String> = sqlx::query_scalar(
         r"SELECT name
             FROM sqlite_schema
-           WHERE type IN ('table', 'view') AND name NOT LIKE 'sqlite_%'",
+           WHERE type IN ('table', 'view') AND name NOT LIKE 'sqlite_%'
+           ORDER BY name",
     )
     .fetch_all(&pool)
     .await
     .unwrap();
-    for name in &names {
-        let lists = [&PUBLISHED[..], &DASHBOARDS, &PRIVATE];
-        let count = lists.iter().filter(|list| list.contains(&name.as_str())).count();
-        // Goals and dashboards share one view.
-        let expected = if name == "traffic" { 2 } else { 1 };
-        assert_eq!(count, expected, "{name} is misclassified in src/base/model/published.rs");
-    }
-    for name in PUBLISHED.iter().chain(&DASHBOARDS).chain(&PRIVATE) {
-        assert!(names.iter().any(|entry| entry == name), "{name} does not exist");
-    }
+    let mut listed: Vec<_> = published::names().chain(PRIVATE).collect();
+    listed.sort_unstable();
+    assert_eq!(names, listed, "update src/base/model/published.rs");
     pool.close().await;
 }

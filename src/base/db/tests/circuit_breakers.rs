@@ -13,17 +13,14 @@ use super::{
     execute, fileservers, merge, merge_target, next_tick, on_each_engine, query_i64, repository,
     repository_rows, violation,
 };
-use crate::findings::{self, BreakerCheck, MergeParams};
+use crate::findings::{self, MergeParams};
 use crate::scratch::ScratchDatabase;
 use crate::testing::statements::{Statement, statements};
 use crate::{circuit_breakers, goals};
 
 fn with_breaker(started_at: Timestamp) -> MergeParams {
     let bound = BreakerThreshold { count: Some(10), share: Some(0.2) };
-    MergeParams {
-        breaker: Some(BreakerCheck { bound, population: Some(20) }),
-        ..merge_target("a", started_at)
-    }
+    MergeParams { breaker: Some(bound), ..merge_target("a", started_at) }
 }
 
 /// Violations for the replicas of twelve repositories on each of these fileservers.
@@ -45,6 +42,14 @@ async fn twelve_repositories(db: &crate::Database) -> Vec<RepositoryId> {
 }
 
 on_each_engine! {
+    async fn breaker_counts_the_rows_beyond_a_lowered_limit(db) {
+        let mut merge = findings::FindingMerge::new(db, with_breaker(next_tick(db).await));
+        merge.add(&repository_rows(1..=11)).await.unwrap();
+        merge.limit_findings(3);
+        assert_eq!(merge.finish(std::time::Duration::ZERO).await.unwrap().opened, 3);
+        assert_eq!(query_i64(db, "SELECT count(*) FROM findings WHERE state = 'held'").await, 3);
+    }
+
     async fn raised_replication_factor_explains_missing_replicas(db) {
         let ids = twelve_repositories(db).await;
         let rows = repository_rows(ids.iter().map(|id| id.0));
@@ -293,34 +298,6 @@ on_each_engine! {
         );
     }
 
-    async fn finding_waits_for_consecutive_evaluations(db) {
-        let persistent = |at| MergeParams { required_evaluations: 3, ..merge_target("a", at) };
-        for _ in 1..=2 {
-            merge(db, persistent(next_tick(db).await), &repository_rows(1..=2)).await;
-            findings::promote_due(db, 100).await.unwrap();
-            assert!(findings::ready_classes(db).await.unwrap().is_empty());
-        }
-        assert_eq!(
-            query_i64(
-                db,
-                r"
-                  SELECT count(*)
-                    FROM findings
-                   WHERE deferral IS NOT NULL AND eligible_evaluation = 3"
-            )
-            .await,
-            2
-        );
-        // A finding that closes and reopens restarts its count.
-        merge(db, persistent(next_tick(db).await), &repository_rows(1..=1)).await;
-        assert_eq!(query_i64(db, "SELECT count(*) FROM findings WHERE state = 'ready'").await, 1);
-        merge(db, persistent(next_tick(db).await), &repository_rows(1..=2)).await;
-        assert_eq!(query_i64(db, "SELECT count(*) FROM findings WHERE state = 'ready'").await, 1);
-        assert_eq!(
-            query_i64(db, "SELECT eligible_evaluation FROM findings WHERE repository_id = 2").await,
-            6
-        );
-    }
 }
 
 /// With 500,000 rows and 300 fileservers, one lookup per pair would hold the write lock for

@@ -79,6 +79,7 @@ async fn dispatcher(db: Database, destination: FileserverId, stop: CancellationT
                         write_lock: false,
                         path: None,
                         factor_change: None,
+                        moved_from: None,
                         program: None,
                     };
                     (finding, plan)

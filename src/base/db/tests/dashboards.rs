@@ -1,11 +1,12 @@
-//! Tests that the dashboard views match their documentation and use indexes, and that the dashboard
-//! role cannot read tables.
+//! Tests that the published views match their list and documentation and use indexes, and that the
+//! dashboard role reads them and nothing private.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::str::FromStr as _;
 
 use sqlx::postgres::PgConnectOptions;
 use sqlx::{ConnectOptions as _, Row as _};
-use trued_model::published::DASHBOARDS;
+use trued_model::published::{self, PRIVATE, PUBLISHED};
 
 use super::*;
 use crate::goals_role::RoleStatus;
@@ -36,30 +37,35 @@ fn examples() -> Vec<&'static str> {
     blocks.map(|block| block.split_once(";\n```").unwrap().0).collect()
 }
 
-/// The view's documented columns, in order.
-fn documented(view: &str) -> Vec<String> {
+/// The names in a view's paragraph "Columns:" and in the first cells of its table.
+fn documented(view: &str) -> BTreeSet<&'static str> {
     let section = VIEWS_DOC.split(&format!("## `{view}`\n")).nth(1).unwrap_or_default();
-    let section = section.split("\n## ").next().unwrap_or_default();
-    let name = |line: &str| Some(line.strip_prefix("| `")?.split_once('`')?.0.to_owned());
-    section.lines().filter_map(name).collect()
+    let section = section.split("\n## ").next().unwrap_or_default().trim_start();
+    if let Some(rest) = section.strip_prefix("The rows of `") {
+        return documented(rest.split_once('`').unwrap().0);
+    }
+    let lists = section.split("\n\n").filter(|paragraph| paragraph.starts_with("Columns:"));
+    let cells = section.lines().filter_map(|line| line.split('|').nth(1));
+    lists.chain(cells).flat_map(|text| text.split('`').skip(1).step_by(2)).collect()
 }
 
-async fn columns(db: &Database, view: &str) -> Vec<String> {
+/// Returns the type of each column. Those of SQLite's views have none.
+async fn columns(db: &Database, view: &str) -> BTreeMap<String, String> {
     let text = db.engine().sql(
-        "SELECT name FROM pragma_table_info($1) ORDER BY cid",
-        r"SELECT column_name::text
+        "SELECT name, '' FROM pragma_table_xinfo($1)",
+        r"SELECT column_name::text, data_type::text
             FROM information_schema.columns
-           WHERE table_name = $1
-           ORDER BY ordinal_position",
+           WHERE table_name = $1 AND table_schema = current_schema()",
     );
-    db.read(text).bind(view).scalars().await.unwrap()
+    let columns: Vec<(String, String)> = db.read(text).bind(view).fetch_all().await.unwrap();
+    columns.into_iter().collect()
 }
 
 /// Typical dashboard queries, each with the table that it must not scan.
 const INDEXED_QUERIES: [(&str, &str); 9] = [
     ("SELECT * FROM open_findings WHERE goal = 'a'", "findings"),
     ("SELECT * FROM closed_findings WHERE closed_at >= 9000000000000", "finding_history"),
-    ("SELECT * FROM goal_evaluations WHERE goal = 'a'", "evaluations"),
+    ("SELECT * FROM evaluations WHERE goal = 'a'", "evaluations"),
     ("SELECT * FROM repair_backlog ORDER BY priority DESC, finding_id LIMIT 100", "findings"),
     ("SELECT * FROM goal_status ORDER BY goal", "findings"),
     ("SELECT * FROM fileserver_status ORDER BY fileserver", "replicas"),
@@ -71,9 +77,13 @@ const INDEXED_QUERIES: [(&str, &str); 9] = [
            LIMIT 100",
         "attempt_history",
     ),
-    ("SELECT * FROM repository_health WHERE repository = 'a'", "repositories"),
+    ("SELECT * FROM repository_redundancy WHERE repository = 'a'", "repositories"),
     (
-        "SELECT * FROM repository_health WHERE miscounted ORDER BY repository_id LIMIT 100",
+        r"SELECT *
+            FROM repository_redundancy
+           WHERE repository_id IN (SELECT id FROM repositories WHERE miscounted)
+           ORDER BY repository_id
+           LIMIT 100",
         "repositories",
     ),
 ];
@@ -104,24 +114,24 @@ async fn plan(db: &Database, query: &str) -> Vec<String> {
 }
 
 on_each_engine! {
-    async fn view_columns_match_documentation(db) {
-        for view in DASHBOARDS {
-            let documented = documented(view);
-            assert!(!documented.is_empty(), "docs/reference/views.md does not document {view}");
-            assert_eq!(columns(db, view).await, documented, "{view}");
-        }
-        let listed: Vec<(String, i32)> = db
-            .read("SELECT name, version FROM dashboard_views ORDER BY name")
-            .fetch_all()
-            .await
-            .unwrap();
-        let names: Vec<_> = listed.iter().map(|(name, _)| name.as_str()).collect();
-        assert_eq!(names, DASHBOARDS[1..], "every view except the list itself has a version");
-        for (name, version) in listed {
-            assert!(
-                VIEWS_DOC.contains(&format!("| [`{name}`](#{name}) | {version} |")),
-                "{name} is not documented with version {version}"
-            );
+    async fn published_columns_match_the_list_and_the_documentation(db) {
+        let mut types = BTreeMap::new();
+        for relation in PUBLISHED {
+            let view = relation.name;
+            let columns = columns(db, view).await;
+            let names: BTreeSet<_> = columns.keys().map(String::as_str).collect();
+            let mut subjects = vec!["repository_id", "fileserver_id", "owner", "key"];
+            subjects.retain(|column| names.contains(column));
+            assert_eq!(relation.subject_columns, subjects, "{view}");
+            if !relation.stable {
+                continue;
+            }
+            assert_eq!(names, documented(view), "{view}");
+            assert!(!names.contains("repository") || names.contains("owner"), "{view}");
+            for (name, kind) in columns {
+                let first = types.entry(name.clone()).or_insert_with(|| kind.clone());
+                assert_eq!(*first, kind, "{view}.{name} has another type in another view");
+            }
         }
     }
 
@@ -135,7 +145,7 @@ on_each_engine! {
     }
 
     async fn documented_queries_run(db) {
-        assert!(examples().len() >= 4);
+        assert!(examples().len() >= 2);
         for sql in examples() {
             assert_runs(db, sql).await;
         }
@@ -158,7 +168,7 @@ on_each_engine! {
         let open = r"
             SELECT n.bytes
               FROM open_findings n
-              JOIN labelled_repositories l ON l.repository_id = n.repository_id
+              JOIN repository_labels l ON l.repository_id = n.repository_id
              WHERE n.repository = 'big' AND n.severity = 'high' AND l.value = 'web'
                AND CAST(n.evidence ->> 'countable' AS BIGINT) = 2";
         assert_eq!(query_i64(db, open).await, 100);
@@ -172,7 +182,7 @@ on_each_engine! {
         assert_eq!(query_i64(db, "SELECT count(*) FROM open_findings").await, 0);
         let closed = "SELECT count(*) FROM closed_findings WHERE repository = 'big'";
         assert_eq!(query_i64(db, closed).await, 1);
-        assert_eq!(query_i64(db, "SELECT max(closed) FROM goal_evaluations").await, 1);
+        assert_eq!(query_i64(db, "SELECT max(closed) FROM evaluations").await, 1);
     }
 
     #[ignore = "slow"]
@@ -199,7 +209,7 @@ fn is_large(line: &str) -> bool {
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn dashboard_role_reads_only_views() {
+async fn dashboard_role_reads_only_published_relations() {
     let Some(scratch) = postgres().await else { return };
     let db = scratch.database();
     let RoleStatus::Ready { role, .. } = dashboards_role::ensure(db).await.unwrap() else {
@@ -213,14 +223,13 @@ async fn dashboard_role_reads_only_views() {
     set_password(db, &role).await;
     let options = PgConnectOptions::from_str(scratch.url()).unwrap().username(&role).password("p");
     let mut session = options.connect().await.unwrap();
-    for view in DASHBOARDS {
+    for view in published::names() {
         run_query(&mut session, format!("SELECT count(*) FROM {view}")).await.expect(view);
     }
     for sql in queries().into_iter().chain(examples().into_iter().map(str::to_owned)) {
         run_query(&mut session, sql.clone()).await.expect(&sql);
     }
-    let tables = trued_model::published::PUBLISHED.iter().chain(&trued_model::published::PRIVATE);
-    for table in tables.filter(|table| !DASHBOARDS.contains(table)) {
+    for table in PRIVATE {
         assert!(
             run_query(&mut session, format!("SELECT 1 FROM {table}")).await.is_err(),
             "the role can read {table}"
@@ -248,7 +257,7 @@ async fn dashboard_role_reads_the_rows_of_a_report_only_goal() {
     let rows: Vec<String> = sqlx::query_scalar(
         r"SELECT concat_ws(' ', n.goal, n.repository, l.value, n.bytes, n.evidence ->> 'countable')
             FROM open_findings n
-            JOIN labelled_repositories l ON l.repository_id = n.repository_id",
+            JOIN repository_labels l ON l.repository_id = n.repository_id",
     )
     .fetch_all(&mut session)
     .await

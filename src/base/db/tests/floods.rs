@@ -6,7 +6,7 @@ use trued_model::finding::Violation;
 
 use super::{evaluate, execute, merge, merge_target, postgres, query_i64, repository_rows};
 use crate::Database;
-use crate::findings::{BreakerCheck, MergeParams};
+use crate::findings::MergeParams;
 
 const ROWS: i64 = 50_100;
 const FIRST_BATCH: i64 = 100;
@@ -71,10 +71,7 @@ async fn urgent_findings_survive_failure_of_second_transaction() {
 async fn held_flood_is_written_in_one_transaction() {
     let Some(scratch) = postgres().await else { return };
     let db = scratch.database();
-    let breaker = Some(BreakerCheck {
-        bound: BreakerThreshold { count: Some(10_000), share: None },
-        population: Some(ROWS),
-    });
+    let breaker = Some(BreakerThreshold { count: Some(10_000), share: None });
     merge(db, MergeParams { breaker, ..merge_target("a", db.now().await.unwrap()) }, &flood())
         .await;
     assert_eq!(query_i64(db, "SELECT count(*) FROM findings WHERE state = 'held'").await, ROWS);

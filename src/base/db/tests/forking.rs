@@ -39,6 +39,7 @@ impl Parent {
             replication_factor: 3,
             bytes: ByteSize::new(100),
             labels: Labels::default(),
+            parent_id: None,
             preferred: BTreeSet::new(),
             shared_bytes: ByteSize::ZERO,
         };
@@ -94,6 +95,16 @@ async fn offered(db: &Database, source: RepositoryId, branch: &str) -> Option<Ba
 }
 
 on_each_engine! {
+    async fn fork_raises_repository_changed(db) {
+        let parent = Parent::new(db).await;
+        let id = parent.begin(db, "fork").await.unwrap();
+        let since = db.now().await.unwrap();
+        crate::tests::next_tick(db).await;
+        parent.finish(db, id, "a", &[]).await;
+        let events = crate::change_probes::events_since(db, since).await.unwrap();
+        assert!(events.contains(&trued_model::goal::GoalEvent::RepositoryChanged), "{events:?}");
+    }
+
     async fn nobody_continues_an_unfinished_fork(db) {
         let parent = Parent::new(db).await;
         assert_eq!(parent.begin(db, "parent").await, None);

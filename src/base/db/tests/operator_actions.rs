@@ -47,6 +47,7 @@ fn plan(repository: RepositoryId, destination: FileserverId, write_lock: bool) -
         write_lock,
         path: None,
         factor_change: None,
+        moved_from: None,
         program: None,
     }
 }

@@ -5,7 +5,7 @@ use trued_model::finding::Deferral;
 
 use super::{evaluate, merge, merge_target, next_tick, on_each_engine, query_i64, repository_rows};
 use crate::circuit_breakers;
-use crate::findings::{self, BreakerCheck, MergeParams};
+use crate::findings::{self, MergeParams};
 
 const HELD: &str = "SELECT count(*) FROM findings WHERE state = 'held'";
 const READY: &str = "SELECT count(*) FROM findings WHERE state = 'ready'";
@@ -56,7 +56,7 @@ on_each_engine! {
 
     async fn pauses_and_breakers_release_independently(db) {
         let bound = BreakerThreshold { count: Some(10), share: None };
-        let breaker = Some(BreakerCheck { bound, population: Some(20) });
+        let breaker = Some(bound);
         merge(
             db,
             MergeParams { breaker, ..merge_target("a", next_tick(db).await) },

@@ -466,7 +466,7 @@ on_each_engine! {
     }
 
     async fn probes_report_only_new_changes(db) {
-        use trued_model::goal::GoalEvent::{InventoryDrift, PushBurst, ReplicaStale};
+        use trued_model::goal::GoalEvent::{InventoryDrift, PushBurst, ReplicaStale, UsageChanged};
         let on = fileservers(db, 3).await;
         let id = repository(db, "r", 3, &on).await.id;
         let probe = async |since| {
@@ -482,7 +482,9 @@ on_each_engine! {
                     .await
                     .unwrap();
             }
-            probe(since).await
+            let mut events = probe(since).await;
+            assert_eq!(events.pop(), Some(UsageChanged));
+            events
         };
         assert_eq!(push(1..=20, 3).await, []);
         assert_eq!(push(21..=21, 3).await, [PushBurst]);

@@ -17,7 +17,7 @@ use crate::restrictions::{self, RuleResults};
 
 fn rule(goal: &str, is_strict: bool, forbidden: &[FileserverId]) -> RuleResult {
     let forbidden = Arc::new(forbidden.iter().copied().collect());
-    RuleResult { goal: goal.to_owned(), is_strict, forbidden, error: None }
+    RuleResult { goal: goal.to_owned(), is_strict, is_relational: false, forbidden, error: None }
 }
 
 fn failed(goal: &str, is_strict: bool) -> RuleResult {

@@ -163,13 +163,6 @@ pub enum Deferral {
         /// The other goal.
         by: String,
     },
-    /// The goal requires the finding to appear in several consecutive evaluations.
-    AwaitingConfirmation {
-        /// Number of evaluations required.
-        evaluations: i64,
-        /// Sequence number of the goal's completed evaluation that ends the wait.
-        until: i64,
-    },
 }
 
 impl Deferral {
@@ -191,7 +184,6 @@ impl Deferral {
                 | Self::BytesAtLimit { .. }
                 | Self::FleetAtLimit { .. }
                 | Self::CoolingDown { .. }
-                | Self::AwaitingConfirmation { .. }
         )
     }
 
@@ -296,11 +288,6 @@ impl std::fmt::Display for Deferral {
             Self::Undone { by } => {
                 write!(f, "stuck: this repair and goal {by} keep reverting each other")
             }
-            Self::AwaitingConfirmation { evaluations, until } => write!(
-                f,
-                "must appear in {evaluations} consecutive evaluations, until evaluation {until} \
-                 of its goal"
-            ),
         }
     }
 }

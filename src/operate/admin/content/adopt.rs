@@ -49,7 +49,7 @@ pub async fn adopt(
             json!({ "id": repository.id, "from": from.name, "version": repository.version });
         let db = change.audited("repo.adopt", &repository.name, detail);
         pushes::request_adoption(&db, repository.id, from.id).await?;
-        admin.trigger.raise(GoalEvent::AdoptionRequested);
+        admin.trigger.raise(GoalEvent::Requested);
         let message = format!(
             "{}'s replica of {} will become authoritative after a worker fences all replicas; \
              `trued why {}` shows the result",

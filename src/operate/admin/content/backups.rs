@@ -38,7 +38,7 @@ pub async fn request(
         let db = change.audited("repo.backup", &name, detail);
         let kind = if request.full { BackupKind::Full } else { BackupKind::Incremental };
         backups::request(&db, id, kind).await?;
-        admin.trigger.raise(GoalEvent::BackupRequested);
+        admin.trigger.raise(GoalEvent::Requested);
         let message =
             format!("{noun} of {name} requested; `trued repo show {name}` shows the result");
         Ok(changed(message))

@@ -3,6 +3,7 @@
 use crate::change::{Change, changed, unchanged};
 use crate::content::BRANCH_PREFIX;
 use crate::content::repositories::summarize;
+use crate::content::storage_limits;
 use crate::content::strict_rules::{self, Proposed};
 use crate::error::AdminError;
 use crate::lookup::{find_active_repository, find_repository};
@@ -57,6 +58,7 @@ pub async fn create(
         |branch| format!("its branch {branch}"),
     ) + &notice;
     let preview = async {
+        storage_limits::check_new_name(admin, &name).await?;
         if let Some(branch) = branch {
             let query = ContentQuery::Ref(RefName(format!("{BRANCH_PREFIX}{branch}").into_bytes()));
             if matches!(admin.storage.query(&source.name, query).await, Some(Answer::NotFound(_))) {
@@ -96,6 +98,7 @@ async fn strict_rule_notice(
         replication_factor: request.replication_factor.unwrap_or(default_factor),
         bytes: source.bytes,
         labels,
+        parent_id: Some(source.id),
         preferred: BTreeSet::new(),
         shared_bytes: source.bytes,
     };

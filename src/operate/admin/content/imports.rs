@@ -4,6 +4,7 @@
 //! The CLI sends the content directly to the agents, never through the API.
 
 use crate::change::{Change, changed};
+use crate::content::storage_limits;
 use crate::error::AdminError;
 use crate::state::Admin;
 use crate::validate::{check_minimum_factor, check_new_repository_name, check_replication_factor};
@@ -60,6 +61,7 @@ pub async fn plan(
         labels,
         client_key,
         full,
+        is_restore,
         dry_run,
     } = request;
     labels.check().map_err(|error| AdminError::bad_request(error.to_string()))?;
@@ -74,6 +76,9 @@ pub async fn plan(
     if repositories::by_name(&admin.db, &spec.name).await?.is_some() {
         return Err(AdminError::refused(format!("repository {:?} already exists", spec.name)));
     }
+    if !is_restore {
+        storage_limits::check_new_name(admin, &spec.name).await?;
+    }
 
     let all = fileservers::all(&admin.db).await?;
     let repository = NewRepository {
@@ -82,6 +87,7 @@ pub async fn plan(
         replication_factor,
         bytes,
         labels,
+        parent_id: None,
         preferred: BTreeSet::new(),
         shared_bytes: ByteSize::ZERO,
     };
@@ -295,6 +301,7 @@ async fn record_restriction(
         replication_factor: import.replication_factor,
         bytes: created.bytes,
         labels: import.labels.clone(),
+        parent_id: None,
         preferred: BTreeSet::new(),
         shared_bytes: ByteSize::ZERO,
     };

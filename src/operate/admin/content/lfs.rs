@@ -2,6 +2,7 @@
 
 use crate::change::{Change, changed, unchanged};
 use crate::content::forks;
+use crate::content::storage_limits;
 use crate::error::AdminError;
 use crate::lookup::{find_active_repository, find_repository};
 use crate::state::Admin;
@@ -127,6 +128,10 @@ async fn admit<'a>(
             || store.is_purged(id, &oid).await.map_err(|error| store_failed(name, &oid, &error))?
         {
             return Ok(None);
+        }
+        // A restore, or a new copy of a recorded object, is a repair.
+        if query.restored_from.is_none() && records.is_empty() {
+            storage_limits::check_repository(admin, repository).await?;
         }
     }
     Ok(Some(UploadTarget { store, repository, object, memory }))

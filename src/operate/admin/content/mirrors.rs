@@ -1,6 +1,7 @@
 //! Admin operations that manage pull mirrors. None returns or audits credentials.
 
 use crate::change::{Change, changed};
+use crate::content::storage_limits;
 use crate::error::AdminError;
 use crate::lookup::find_active_repository;
 use crate::state::Admin;
@@ -18,6 +19,7 @@ use trued_model::goal::GoalEvent;
 use trued_model::id::RepositoryId;
 use trued_model::mirror::{DEFAULT_REF_PATTERNS, MirrorCredentials, is_valid_pattern};
 use trued_model::operator::Operator;
+use trued_model::storage_limit::GrowthRefusal;
 use trued_upstream::UpstreamUrl;
 
 const DEFAULT_INTERVAL: Duration = Duration::from_mins(5);
@@ -40,6 +42,7 @@ pub async fn show(admin: &Admin, name: String) -> Result<MirrorDetails, AdminErr
 }
 
 pub(crate) fn details(mirror: Mirror) -> MirrorDetails {
+    let refusal = mirror.growth_refusal.map(|reason| GrowthRefusal::new(&reason).to_string());
     MirrorDetails {
         name: mirror.name,
         url: mirror.url,
@@ -48,7 +51,7 @@ pub(crate) fn details(mirror: Mirror) -> MirrorDetails {
         due_at: mirror.due_at,
         pulled_at: mirror.pulled_at,
         lag_ms: mirror.now.since(mirror.pulled_at.unwrap_or(mirror.created_at)).into(),
-        error: mirror.error,
+        error: refusal.or(mirror.error),
         lfs_warning: mirror.lfs_warning,
     }
 }
@@ -76,6 +79,7 @@ pub async fn add(
 
     let change = Change::new(&admin.db, &operator.name, request.reason.as_deref(), request.dry_run);
     let Some(repository) = repositories::by_name(&admin.db, name).await? else {
+        storage_limits::check_new_name(admin, name).await?;
         let preview = async {
             let message = format!("{name} would be created as a mirror of {url}");
             Ok(AddMirrorResponse { message, changed: false, has_refs: None })
@@ -88,6 +92,7 @@ pub async fn add(
             .hint("use `trued mirror set`; to change the URL, first run `trued mirror remove`"));
     }
 
+    storage_limits::check_repository(admin, repository.id).await?;
     let has_refs = Some(!admin.storage.is_empty(repository.id).await?);
     let preview = async {
         let message = format!("{name} would become a mirror of {url}");
@@ -105,7 +110,7 @@ pub async fn add(
         let credentials = Some(credentials.as_str());
         let settings = MirrorSettings { url: url.as_str(), refs: &refs, interval, credentials };
         mirrors::set(&db, repository.id, settings).await?;
-        admin.trigger.raise(GoalEvent::PullRequested);
+        admin.trigger.raise(GoalEvent::Requested);
         let message = format!("{name} is now a mirror of {url}; a pull is due");
         Ok(AddMirrorResponse { message, changed: true, has_refs })
     };
@@ -139,7 +144,7 @@ pub async fn set(
         let credentials = credentials.as_deref();
         let settings = MirrorSettings { url: &mirror.url, refs: &refs, interval, credentials };
         mirrors::set(&db, mirror.repository_id, settings).await?;
-        admin.trigger.raise(GoalEvent::PullRequested);
+        admin.trigger.raise(GoalEvent::Requested);
         Ok(changed(format!("changed mirror {name}; a pull is due")))
     };
     change.apply(preview, write).await
@@ -148,8 +153,9 @@ pub async fn set(
 /// Makes a pull due now. Not audited, because a forge may call it for every push.
 pub async fn sync(admin: &Admin, name: String) -> Result<ChangeResponse, AdminError> {
     let mirror = find(admin, &name).await?;
+    storage_limits::check_repository(admin, mirror.repository_id).await?;
     mirrors::request_pull(&admin.db, mirror.repository_id).await?;
-    admin.trigger.raise(GoalEvent::PullRequested);
+    admin.trigger.raise(GoalEvent::Requested);
     Ok(changed(format!("a pull of {} is due", mirror.name)))
 }
 

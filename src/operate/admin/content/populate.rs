@@ -1,6 +1,7 @@
 //! Operation that populates an empty repository through the same quorum vote as a push.
 
 use crate::change::{Change, changed};
+use crate::content::storage_limits;
 use crate::error::AdminError;
 use crate::lookup::find_active_repository;
 use crate::state::Admin;
@@ -87,6 +88,9 @@ async fn read_preamble(
         return Err(AdminError::refused(format!(
             "{name} uses object format {expected}, but the upload uses {actual}"
         )));
+    }
+    if !query.is_restore {
+        storage_limits::check_repository(admin, repository.id).await?;
     }
     let (text, rest) = read_ref_list(body, query.refs).await?;
     let listing = RefListing::parse(&text, query.object_format)

@@ -58,7 +58,7 @@ pub async fn request(
         let detail = json!({ "id": id, "version": repository.version });
         let db = change.audited("repo.purge-unreachable", name, detail);
         prunes::request(&db, id, &goals).await?;
-        admin.trigger.raise(GoalEvent::PurgeUnreachableRequested);
+        admin.trigger.raise(GoalEvent::Requested);
         let message = format!("purge of the unreachable objects of {name} requested{forks}");
         Ok(changed(message))
     };

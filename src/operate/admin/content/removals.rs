@@ -3,6 +3,7 @@
 use crate::access::protected_refs;
 use crate::change::{Change, changed, unchanged};
 use crate::content::forks;
+use crate::content::storage_limits;
 use crate::content::strict_rules::{self, Proposed};
 use crate::error::{AdminError, check_role};
 use crate::lookup::{find_repository, removed_repository};
@@ -18,6 +19,7 @@ use trued_model::fleet::Repository;
 use trued_model::humanize::format_count;
 use trued_model::id::RepositoryId;
 use trued_model::operator::{Operator, OperatorRole};
+use trued_model::published::owner_of;
 
 /// Removes a repository. It can be undeleted until it is purged.
 pub async fn remove(
@@ -151,6 +153,9 @@ pub async fn rename(
     if repository.name == request.name {
         let message = format!("repository {} already has that name", repository.id);
         return Ok(unchanged(message));
+    }
+    if owner_of(&request.name) != owner_of(&repository.name) {
+        storage_limits::check_new_name(admin, &request.name).await?;
     }
 
     let change = Change::new(&admin.db, &operator.name, request.reason.as_deref(), request.dry_run);

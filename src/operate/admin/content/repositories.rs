@@ -333,7 +333,7 @@ pub async fn scrub(
     let write = async {
         let db = change.audited("repo.scrub", &name, json!({ "id": id }));
         let replicas = format_count(scrubs::request(&db, id, &goals).await?, "replica");
-        admin.trigger.raise(GoalEvent::ScrubRequested);
+        admin.trigger.raise(GoalEvent::Requested);
         let message = format!(
             "scrub requested for {replicas} of {name}; `trued why {name}` shows the results"
         );

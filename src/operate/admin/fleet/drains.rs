@@ -110,10 +110,7 @@ pub async fn evacuate(
         }
         Ok(unchanged(message))
     };
-    let announce = async {
-        admin.trigger.raise(GoalEvent::FileserverChanged);
-        Ok(changed(format!("{names} is being evacuated: {totals}")))
-    };
+    let announce = async { Ok(changed(format!("{names} is being evacuated: {totals}"))) };
     change.preview_or_apply(preview, announce).await
 }
 
@@ -231,7 +228,6 @@ pub async fn lost(
         let done: Result<(), InfeasibleEvacuation> =
             drains::evacuate(&db, evacuation, |_, _| Ok(())).await?;
         done.map_err(|cause| AdminError::failed(cause.to_string()))?;
-        admin.trigger.raise(GoalEvent::FileserverChanged);
         let message = format!(
             "fileserver {} marked lost: its replicas will be forgotten once \
              re-replicated{warning}",

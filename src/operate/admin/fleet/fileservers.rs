@@ -24,7 +24,6 @@ use trued_db::maintenance_leases::{self, Lease};
 use trued_db::report::replicas::{self, StoredReplica};
 use trued_goals::session::Assumption;
 use trued_model::fleet::{Fileserver, Intent};
-use trued_model::goal::GoalEvent;
 use trued_model::grant::{Component, Role};
 use trued_model::humanize::format_count;
 use trued_model::id::RepositoryId;
@@ -220,7 +219,6 @@ pub async fn set_weight(
         let detail = json!({ "was": old_value, "is": new_value });
         let db = change.audited("fileserver.weight", &name, detail);
         fileservers::set_weight(&db, id, new_value).await?;
-        admin.trigger.raise(GoalEvent::FileserverChanged);
         let message = format!("the weight of {name} is now {new_value} instead of {old_value}");
         Ok(changed(message))
     };
@@ -276,7 +274,6 @@ pub async fn set_zone(
     let db = change.audited_each("fileserver.set-zone", entries);
     let write = async {
         fileservers::set_zone(&db, &racks, zone).await?;
-        admin.trigger.raise(GoalEvent::FileserverChanged);
         Ok(changed(format!("{count} now in {place}; {effect}")))
     };
     change.apply(preview, write).await

@@ -12,7 +12,6 @@ use trued_api_types::{ChangeResponse, LabelRequest};
 use trued_db::fileservers;
 use trued_db::labels::{self, LabelOwner, LabelUpdate, Relabelled};
 use trued_goals::session::Assumption;
-use trued_model::goal::GoalEvent;
 use trued_model::humanize::{format_count, truncate};
 use trued_model::labels::LabelChange;
 use trued_model::operator::Operator;
@@ -78,10 +77,6 @@ async fn change(
         if relabelled.is_empty() {
             return Ok(unchanged(message));
         }
-        admin.trigger.raise(match owner {
-            LabelOwner::Fileserver => GoalEvent::FileserverChanged,
-            LabelOwner::Repository => GoalEvent::RepositoryChanged,
-        });
         Ok(changed(message + &notice))
     };
     change.apply(preview + &notice, write).await

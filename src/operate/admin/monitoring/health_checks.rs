@@ -12,11 +12,12 @@ use trued_db::components::DependencyErrors;
 use trued_db::drains::Drain;
 use trued_db::pushes::RecentPushCounts;
 use trued_db::report::BacklogCounts;
+use trued_model::ByteSize;
 use trued_model::Timestamp;
 use trued_model::circuit_breaker::CircuitBreaker;
 use trued_model::exception::Exception;
 use trued_model::fleet::{DiskState, Fileserver, Health, Intent};
-use trued_model::goal::{GoalHealthCode, GoalState, GoalStatus};
+use trued_model::goal::{GoalState, GoalStatus, Severity};
 use trued_model::humanize::format_list;
 use trued_model::id::FileserverId;
 use trued_model::report::RepositoryCounts;
@@ -90,7 +91,7 @@ pub const ALL: &[&str] = &[
 pub struct HealthInputs<'a> {
     pub goals: &'a [GoalStatus],
     /// Health code of each goal that declares one.
-    pub goal_codes: &'a BTreeMap<String, GoalHealthCode>,
+    pub severities: &'a BTreeMap<String, Severity>,
     pub backlog: &'a BacklogCounts,
     /// Repositories by availability, if known.
     pub repositories: Option<&'a RepositoryCounts>,
@@ -117,6 +118,8 @@ pub struct HealthInputs<'a> {
     pub lost_lfs: &'a [String],
     /// Strict rules that leave no destination for a copy of a last replica.
     pub confining_rules: &'a [String],
+    /// The owners that have recently grown most, and by how much.
+    pub growing_owners: &'a [(String, ByteSize)],
     /// Push outcomes during the last [`PUSH_FAILURE_WINDOW`].
     pub recent_pushes: RecentPushCounts,
     /// What routers reported as failing during the last [`FAILURE_REPORT_WINDOW`].
@@ -186,7 +189,7 @@ pub fn report(inputs: &HealthInputs<'_>) -> HealthReport {
     let warns = |status: &GoalStatus| match status.state {
         GoalState::Met | GoalState::Off => false,
         GoalState::Unmet => {
-            !muted::is_goal_muted(&status.goal, inputs.exceptions, inputs.goal_codes)
+            !muted::is_goal_muted(&status.goal, inputs.exceptions, inputs.severities)
         }
         GoalState::Unknown => true,
     };
@@ -313,14 +316,14 @@ fn summarize_names<'a>(names: impl Iterator<Item = &'a str>) -> Option<String> {
 
 /// Returns the goal with the most findings among those that raise `code`. An unknown goal's last
 /// count is assumed to still apply.
-fn goal_raising<'a>(inputs: &HealthInputs<'a>, code: GoalHealthCode) -> Option<&'a GoalStatus> {
-    most_findings(inputs.goals, inputs.goal_codes, code)
+fn goal_raising<'a>(inputs: &HealthInputs<'a>, code: Severity) -> Option<&'a GoalStatus> {
+    most_findings(inputs.goals, inputs.severities, code)
 }
 
 fn most_findings<'a>(
     goals: &'a [GoalStatus],
-    codes: &BTreeMap<String, GoalHealthCode>,
-    code: GoalHealthCode,
+    codes: &BTreeMap<String, Severity>,
+    code: Severity,
 ) -> Option<&'a GoalStatus> {
     let raises =
         |status: &&GoalStatus| status.findings > 0 && codes.get(&status.goal) == Some(&code);

@@ -86,8 +86,10 @@ impl FleetMetrics {
     }
 
     pub fn set_goal_severity(&self, goal: &str, severity: Severity) {
-        for variant in Severity::ALL {
-            self.goal_severity.with([goal, variant.as_str()]).set(i64::from(*variant == severity));
+        for variant in Severity::LEVELS {
+            self.goal_severity
+                .with([goal, variant.as_str()])
+                .set(i64::from(variant == severity.level()));
         }
     }
 
@@ -102,7 +104,7 @@ impl FleetMetrics {
         for state in GoalState::ALL {
             self.goal_state.remove([goal, state.as_str()]);
         }
-        for severity in Severity::ALL {
+        for severity in Severity::LEVELS {
             self.goal_severity.remove([goal, severity.as_str()]);
         }
     }

@@ -7,7 +7,7 @@
 use crate::monitoring::metrics::{DependencyMetrics, FleetMetrics};
 use crate::monitoring::snapshot::MAX_SAMPLE_AGE;
 use crate::monitoring::{health_checks, status};
-use crate::reconciliation::loaded_goals::goal_codes;
+use crate::reconciliation::loaded_goals::severities;
 use crate::state::Admin;
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -209,7 +209,7 @@ impl MetricsSampler {
         self.metrics.set_paused_goals(paused_goals);
         self.export_goals(&states, sample_state);
 
-        let codes = goal_codes(admin);
+        let codes = severities(admin);
         for status in &states {
             let is_muted = health_checks::muted::is_goal_muted(&status.goal, &exceptions, &codes);
             self.metrics.set_goal_muted(&status.goal, is_muted);

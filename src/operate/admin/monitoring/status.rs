@@ -8,8 +8,8 @@ use crate::error::AdminError;
 use crate::fleet::fileservers::summaries;
 use crate::monitoring::health_checks::{self, HealthInputs, gather};
 use crate::monitoring::{forecasts, liveness};
-use crate::reconciliation::goal_status::goal_summary;
-use crate::reconciliation::loaded_goals::{goal_codes, sync_files};
+use crate::reconciliation::goal_status::{goal_summary, slowed_goals};
+use crate::reconciliation::loaded_goals::{severities, sync_files};
 use crate::state::Admin;
 use facts::{ControlFacts, GoalFacts, RepositoryFacts};
 use sections::{
@@ -80,7 +80,7 @@ fn status_without_database(admin: &Admin, db_error: &str) -> FleetStatus {
 
     let inputs = HealthInputs {
         goals: &[],
-        goal_codes: &BTreeMap::new(),
+        severities: &BTreeMap::new(),
         grace: admin.grace,
         backlog: &BacklogCounts::default(),
         repositories: None,
@@ -96,6 +96,7 @@ fn status_without_database(admin: &Admin, db_error: &str) -> FleetStatus {
         ahead_of_database: &[],
         lost_lfs: &[],
         confining_rules: &[],
+        growing_owners: &[],
         recent_pushes: pushes::RecentPushCounts::default(),
         failures: &[],
         saturated: &[],
@@ -189,14 +190,15 @@ pub(crate) async fn assess(
     let in_maintenance: Vec<_> = leases.iter().map(|lease| lease.fileserver_id).collect();
     let roles = liveness::role_counts(&components, &expected, &in_maintenance);
     let forecasts = forecasts::of_backlog(&outlooks);
-    let goal_codes = goal_codes(admin);
+    let severities = severities(admin);
+    let growing_owners = gather::growing_owners(db).await?;
     let confining_rules = gather::confining_rules(admin, &states).await?;
-    let lost_lfs = gather::lost_lfs_examples(db, &states, &goal_codes).await?;
+    let lost_lfs = gather::lost_lfs_examples(db, &states, &severities).await?;
     let redis_error = admin.redis_error();
 
     let inputs = HealthInputs {
         goals: &states,
-        goal_codes: &goal_codes,
+        severities: &severities,
         grace: admin.grace,
         backlog: counts,
         repositories: repositories.as_ref(),
@@ -212,6 +214,7 @@ pub(crate) async fn assess(
         ahead_of_database: &ahead,
         lost_lfs: &lost_lfs,
         confining_rules: &confining_rules,
+        growing_owners: &growing_owners,
         recent_pushes,
         failures: &failures,
         saturated: &saturated,
@@ -228,9 +231,12 @@ pub(crate) async fn assess(
     };
     let health = health_checks::report(&inputs);
 
+    let slowed = slowed_goals(admin, &states);
     let summary = |status: GoalStatus| {
         let goal = definitions.goals.get(&status.goal).map(Arc::as_ref);
-        goal_summary(status, &exceptions, goal, &definitions.files)
+        let mut summary = goal_summary(status, &exceptions, goal, &definitions.files);
+        summary.slowed_to_ms = slowed.get(&summary.name).copied();
+        summary
     };
     Ok(FleetStatus {
         fleet_id: admin.fleet.clone(),
@@ -241,7 +247,7 @@ pub(crate) async fn assess(
         repositories,
         capacity: capacity(&expected),
         traffic: TrafficSummary::default(),
-        backlog: backlog_summary(counts, &goal_codes, now),
+        backlog: backlog_summary(counts, &severities, now),
         forecasts,
         fileservers: Vec::new(),
         components,

@@ -96,7 +96,8 @@ fn report_only_note(states: &[GoalStatus], definitions: &Definitions) -> Option<
         let goal = definitions.goals.get(&status.goal);
         status.findings > 0
             && goal.is_some_and(|goal| {
-                definitions.only_reports(goal) || goal.mode == GoalMode::Observe
+                !goal.is_enforced_storage_limit()
+                    && (definitions.only_reports(goal) || goal.mode == GoalMode::Observe)
             })
     };
     let found: Vec<_> = states.iter().filter(is_report_only).collect();

@@ -61,8 +61,19 @@ pub async fn approve(
         return Err(not_tripped_error(&target, &tripped));
     }
 
+    let definitions = fresh_definitions(admin).await?;
+    let refuses_growth = definitions
+        .goals
+        .values()
+        .any(|goal| goal.is_enforced_storage_limit() && names.contains(&name_for_goal(&goal.name)));
+    if refuses_growth {
+        check_role(&operator, OperatorRole::Admin)?;
+    }
+
     let effect = if no_data_goal.is_some() {
         "would be re-evaluated with an empty population allowed"
+    } else if refuses_growth {
+        "would be approved: the subjects of its findings could not grow"
     } else {
         "would be approved: its held repairs could start"
     };

@@ -1,13 +1,33 @@
-//! Read-only operations for working on goals: explain the query and list past evaluations.
+//! Read-only operations for working on goals: run or explain a query, and list past evaluations.
 
 use crate::error::AdminError;
 use crate::pagination::truncate_page;
 use crate::reconciliation::loaded_goals::{find_goal, find_goal_status, fresh_definitions};
 use crate::state::Admin;
-use trued_api_types::{GoalHistory, GoalPlan, HistoryQuery};
+use std::path::Path;
+use std::time::Duration;
+use trued_api_types::{
+    DEFAULT_QUERY_ROWS, GoalHistory, GoalPlan, HistoryQuery, QueryRequest, ViewList,
+};
 use trued_db::goals;
 use trued_goals::lint;
 use trued_model::goal::GoalStatus;
+use trued_model::query::QueryResult;
+
+const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Lists the views that queries may read.
+pub async fn views(admin: &Admin) -> Result<ViewList, AdminError> {
+    Ok(ViewList { views: admin.source.views().await? })
+}
+
+/// Runs an operator's query on a connection of its own, so that no goal or push waits for one.
+pub async fn query(admin: &Admin, request: QueryRequest) -> Result<QueryResult, AdminError> {
+    let _slot = admin.review_slots.for_plan().await?;
+    let path = Path::new(request.path.as_deref().unwrap_or("query"));
+    let limit = request.limit.unwrap_or(DEFAULT_QUERY_ROWS);
+    Ok(admin.source.query(path, &request.query, limit, QUERY_TIMEOUT).await?)
+}
 
 /// Returns the plan of a goal's query.
 pub async fn explain(admin: &Admin, name: String) -> Result<GoalPlan, AdminError> {

@@ -2,7 +2,7 @@
 
 use crate::error::AdminError;
 use crate::names;
-use crate::reconciliation::goal_status::{goal_summary, origin};
+use crate::reconciliation::goal_status::{goal_summary, origin, slowed_goals};
 use crate::reconciliation::loaded_goals::{
     evaluator, find_goal, fresh_definitions, goal_not_found, header_values, is_file_of, parse_error,
 };
@@ -15,10 +15,10 @@ use trued_api_types::{
     GoalList, GoalRun, GoalRunQuery,
 };
 use trued_db::exceptions;
-use trued_db::goals;
+use trued_db::{goals, programs};
 use trued_goals::library::{self, CheckedGoal};
 use trued_goals::session::GoalEvaluator;
-use trued_goals::{Goal, lint};
+use trued_goals::{Budget, Goal, lint};
 use trued_model::exception::Exception;
 use trued_model::finding::Violation;
 use trued_model::goal::GoalStatus;
@@ -37,17 +37,17 @@ const BUFFERED_BATCHES: usize = 4;
 pub async fn list(admin: &Admin) -> Result<GoalList, AdminError> {
     let definitions = fresh_definitions(admin).await?;
     let exceptions = exceptions::all(&admin.db).await?;
-    let states = goals::states(&admin.db).await?.into_iter();
+    let states = goals::states(&admin.db).await?;
+    let slowed = slowed_goals(admin, &states);
     let mut goals: Vec<_> =
-        states.map(|status| goal_details(status, &definitions, &exceptions)).collect();
+        states.into_iter().map(|status| goal_details(status, &definitions, &exceptions)).collect();
     let empty = goals::without_subjects(&admin.db).await?;
     for goal in &mut goals {
-        // The stored count outlives a `population` header that was removed.
-        goal.row.no_subjects = goal.population.is_some() && empty.contains(&goal.row.name);
+        goal.row.no_subjects = empty.contains(&goal.row.name);
+        goal.row.slowed_to_ms = slowed.get(&goal.row.name).copied();
         // Only `show` returns the contents of the file.
         goal.sql = None;
         goal.text = None;
-        goal.population = None;
         goal.params.clear();
     }
     Ok(GoalList { goals })
@@ -61,10 +61,22 @@ pub async fn show(admin: &Admin, name: String) -> Result<GoalDetails, AdminError
         return Err(unknown_goal(admin, &name, &states));
     };
     let exceptions = exceptions::all(&admin.db).await?;
+    let slowed = slowed_goals(admin, &states);
     let mut found = goal_details(states.swap_remove(index), &definitions, &exceptions);
+    found.row.slowed_to_ms = slowed.get(&name).copied();
     found.settings = definitions.policy.of_goal(&name);
     if definitions.goals.get(&name).is_some_and(|goal| goal.schedule.is_none()) {
         found.default_schedule = admin.default_schedule.as_ref().map(ToString::to_string);
+    }
+    if let Some(goal) = definitions.goals.get(&name) {
+        found.derived = goal.derived_values(definitions.repair_of(goal).map(|repair| repair.step));
+        found.derived.extend(found.default_schedule.clone().map(|cron| ("schedule".into(), cron)));
+        if goal.budget == Budget::Default {
+            let harmless = programs::harmless(&admin.db).await?;
+            let per_day = definitions.budget_of(&name, &harmless).and_then(|budget| budget.per_day);
+            found.derived.extend(per_day.map(|count| ("budget".into(), count.to_string())));
+        }
+        found.derived.retain(|key, _| !found.settings.contains_key(key));
     }
     Ok(found)
 }
@@ -99,14 +111,13 @@ fn goal_details(
         summary: goal.map(Goal::rendered_summary),
         subject: goal.map(|goal| goal.subject.to_string()),
         repair: goal.and_then(|goal| goal.repair.clone()),
-        severity: goal.map(|goal| goal.severity),
         schedule: goal.and_then(|goal| goal.schedule.as_ref()).map(ToString::to_string),
         default_schedule: None,
         window: goal.and_then(|goal| goal.window.as_ref()).map(ToString::to_string),
         timeout_ms: goal.map(|goal| goal.timeout.into()),
         origin: origin(&definitions.files, &status.goal),
         path: goal.map(|goal| goal.path.display().to_string()),
-        population: goal.and_then(|goal| header_values(goal, "population").pop()),
+        derived: std::collections::BTreeMap::new(),
         params: goal.map(|goal| header_values(goal, "param")).unwrap_or_default(),
         sql: goal.map(|goal| goal.sql.clone()),
         text: goal.map(|goal| goal.text.to_string()),

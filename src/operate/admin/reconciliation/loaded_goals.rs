@@ -7,7 +7,7 @@ use std::sync::Arc;
 use trued_db::goals;
 use trued_goals::session::GoalEvaluator;
 use trued_goals::{Goal, header};
-use trued_model::goal::{GoalHealthCode, GoalStatus};
+use trued_model::goal::{GoalStatus, Severity};
 use trued_model::step::Step;
 use trued_revisions::Definitions;
 
@@ -90,13 +90,9 @@ pub(crate) fn goals_with_step(admin: &Admin, step: Step) -> Vec<String> {
         .collect()
 }
 
-/// Returns the current health code of each goal that has one, by goal name.
-pub(crate) fn goal_codes(admin: &Admin) -> BTreeMap<String, GoalHealthCode> {
+/// Returns the current severity of each goal, by goal name.
+pub(crate) fn severities(admin: &Admin) -> BTreeMap<String, Severity> {
     let definitions = admin.definitions.current();
     let now = trued_runtime::clock::now();
-    definitions
-        .goals
-        .values()
-        .filter_map(|goal| Some((goal.name.clone(), goal.health_at(now)?)))
-        .collect()
+    definitions.goals.values().map(|goal| (goal.name.clone(), goal.severity_at(now))).collect()
 }

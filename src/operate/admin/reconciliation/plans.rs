@@ -43,7 +43,7 @@ impl Default for ReviewSlots {
 
 impl ReviewSlots {
     pub(crate) async fn for_plan(&self) -> Result<SemaphorePermit<'_>, AdminError> {
-        acquire(&self.plans).await.ok_or_else(|| busy("plans are running"))
+        acquire(&self.plans).await.ok_or_else(|| busy("plans and queries are running"))
     }
 
     /// Waits for a slot to review and simulate an operator's change.

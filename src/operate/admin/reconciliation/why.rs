@@ -13,13 +13,16 @@ use trued_api_types::{SubjectGoalResult, SubjectQuery, SubjectReport};
 use trued_db::exceptions;
 use trued_db::goals;
 use trued_db::report::{TimelineSubject, keyed, timeline};
+use trued_db::storage_limits;
 use trued_goals::schedule::Timetable;
 use trued_model::Timestamp;
 use trued_model::exception::Exception;
 use trued_model::finding::Subject;
 use trued_model::fleet::{Fileserver, Repository};
-use trued_model::goal::{GoalState, GoalStatus, SubjectKind};
+use trued_model::goal::{GoalState, GoalStatus};
+use trued_model::published::owner_of;
 use trued_model::report::BacklogRow;
+use trued_model::storage_limit::REFUSES_GROWTH;
 use trued_revisions::Definitions;
 
 /// Maximum number of open findings, and of active attempts, in a report.
@@ -36,19 +39,24 @@ enum ResolvedSubject {
 }
 
 /// Explains a subject: a repository or fileserver name or ID, `REPOSITORY@FILESERVER`, or a subject
-/// as shown in findings, including `key:…`.
+/// as shown in findings, including `owner:…` and `key:…`.
 pub async fn show(admin: &Admin, query: SubjectQuery) -> Result<SubjectReport, AdminError> {
     // A repository with this name takes precedence.
-    if let Some(key @ Subject::Key(_)) = Subject::parse(&query.subject)
+    if let Some(key @ (Subject::Key(_) | Subject::Owner(_))) = Subject::parse(&query.subject)
         && look_up_repository(admin, &query.subject).await?.is_none()
     {
-        return key_report(admin, &key.to_string()).await;
+        return key_report(admin, &key).await;
     }
 
     let resolved = resolve(admin, &query.subject).await?;
     let timeline_subject = resolved.timeline_subject();
     let open = timeline::open(&admin.db, timeline_subject, MAX_OPEN_ITEMS + 1).await?;
-    let (open, more) = truncate_page(open, MAX_OPEN_ITEMS);
+    let (mut open, more) = truncate_page(open, MAX_OPEN_ITEMS);
+    if let Some(repository) = resolved.repository() {
+        let owner = Subject::Owner(owner_of(&repository.name).to_owned());
+        open.extend(keyed::open(&admin.db, &owner.to_string(), MAX_OPEN_ITEMS).await?);
+    }
+    mark_refusals(admin, &mut open).await?;
     let states = goals::states(&admin.db).await?;
     let definitions = fresh_definitions(admin).await?;
     let mut attempts = timeline::live(&admin.db, timeline_subject, MAX_OPEN_ITEMS).await?;
@@ -98,9 +106,20 @@ pub async fn show(admin: &Admin, query: SubjectQuery) -> Result<SubjectReport, A
     })
 }
 
-/// Builds the report for a `key:…` subject. Includes only goals that are about keys.
-async fn key_report(admin: &Admin, subject: &str) -> Result<SubjectReport, AdminError> {
-    let open = keyed::open(&admin.db, subject, MAX_OPEN_ITEMS).await?;
+/// Tells the findings that refuse growth now from those that are only reported.
+async fn mark_refusals(admin: &Admin, open: &mut [BacklogRow]) -> Result<(), AdminError> {
+    let limits = storage_limits::in_force(&admin.db).await?;
+    for finding in open.iter_mut().filter(|finding| limits.contains(&finding.goal)) {
+        finding.wait_reason = Some(REFUSES_GROWTH.to_owned());
+    }
+    Ok(())
+}
+
+/// Builds the report for a key or an owner. Includes only the goals about such subjects.
+async fn key_report(admin: &Admin, key: &Subject) -> Result<SubjectReport, AdminError> {
+    let subject = &key.to_string();
+    let mut open = keyed::open(&admin.db, subject, MAX_OPEN_ITEMS).await?;
+    mark_refusals(admin, &mut open).await?;
     let attempts = keyed::attempts(&admin.db, subject, MAX_FINISHED_ITEMS).await?;
     let closed = keyed::closed(&admin.db, subject, MAX_FINISHED_ITEMS).await?;
     if open.is_empty() && attempts.is_empty() && closed.is_empty() {
@@ -109,9 +128,8 @@ async fn key_report(admin: &Admin, subject: &str) -> Result<SubjectReport, Admin
         return Err(problem.hint("`trued goal run NAME` lists the keys that a goal returns"));
     }
     let definitions = fresh_definitions(admin).await?;
-    let is_about_keys = |name: &str| {
-        definitions.goals.get(name).is_some_and(|goal| goal.subject == SubjectKind::Key)
-    };
+    let is_about_keys =
+        |name: &str| definitions.goals.get(name).is_some_and(|goal| goal.subject == key.kind());
     let exceptions = exceptions::all(&admin.db).await?;
     let mut states = goals::states(&admin.db).await?;
     states.retain(|status| {
@@ -119,7 +137,7 @@ async fn key_report(admin: &Admin, subject: &str) -> Result<SubjectReport, Admin
     });
     Ok(SubjectReport {
         subject: subject.replacen(':', " ", 1),
-        id: subject.to_owned(),
+        id: subject.clone(),
         now: admin.db.now().await?,
         repository: None,
         fileserver: None,
@@ -146,7 +164,7 @@ fn goal_result(
     let findings: Vec<_> =
         open.iter().filter(|finding| finding.goal == status.goal).cloned().collect();
     let running_goal = definitions.goals.get(&status.goal).map(Arc::as_ref);
-    let row_limit = running_goal.map_or(u64::MAX, |goal| goal.max_rows);
+    let row_limit = running_goal.map_or(u64::MAX, |goal| definitions.max_findings(goal));
     SubjectGoalResult {
         unknown_reason: if findings.is_empty() {
             uncertainty_reason(&status, row_limit, more)
@@ -197,7 +215,7 @@ fn uncertainty_reason(status: &GoalStatus, row_limit: u64, more: bool) -> Option
     }
     if status.is_lower_bound || u64::try_from(status.findings).is_ok_and(|found| found > row_limit)
     {
-        return Some("it returns more rows than are stored (max-rows)".to_owned());
+        return Some("it returns more rows than are stored".to_owned());
     }
     more.then(|| format!("more than {MAX_OPEN_ITEMS} findings are open for this subject"))
 }
@@ -253,7 +271,7 @@ async fn resolve(admin: &Admin, text: &str) -> Result<ResolvedSubject, AdminErro
                 find_fileserver_by_id(admin, server).await?,
             ));
         }
-        Some(Subject::Key(_)) | None => {}
+        Some(Subject::Key(_) | Subject::Owner(_)) | None => {}
     }
 
     if let Some(repository) = look_up_repository(admin, text).await? {
@@ -286,7 +304,7 @@ mod tests {
     fn truncated_results_are_uncertain() {
         let unmet = GoalStatus { state: GoalState::Unmet, findings: 9, ..GoalStatus::new("a") };
         assert_eq!(uncertainty_reason(&unmet, 9, false), None);
-        assert!(uncertainty_reason(&unmet, 8, false).unwrap().contains("max-rows"));
+        assert!(uncertainty_reason(&unmet, 8, false).unwrap().contains("than are stored"));
         assert!(uncertainty_reason(&unmet, 9, true).unwrap().contains("more than 200"));
         let truncated = GoalStatus { is_lower_bound: true, ..unmet.clone() };
         assert!(uncertainty_reason(&truncated, 9, false).is_some());

@@ -156,7 +156,7 @@ fn viewers_cannot_mutate_and_only_admins_manage_credentials() {
     open.sort_unstable();
     assert_eq!(
         open,
-        ["/goals/check", "/mirrors/{name}/sync", "/plan", "/repositories/{name}/compare"],
+        ["/goals/check", "/mirrors/{name}/sync", "/plan", "/repositories/{name}/compare", "/sql"],
         "only these routes are read-only"
     );
     for below in [
@@ -370,7 +370,11 @@ async fn viewers_cannot_run_custom_queries() {
             fixture.send_remote("POST", "/api/v1/goals/check", &[json, bearer], &payload).await;
         let payload = json!({ "source": { "set": { "goals.x.param.y": "1" } } }).to_string();
         let set = fixture.send_remote("POST", "/api/v1/plan", &[json, bearer], &payload).await;
-        for response in [api, page, check, set] {
+        let views = fixture.send_remote("GET", "/api/v1/sql", &[bearer], "").await;
+        assert_eq!(views.status(), StatusCode::OK, "{role}");
+        let payload = json!({ "query": text }).to_string();
+        let query = fixture.send_remote("POST", "/api/v1/sql", &[json, bearer], &payload).await;
+        for response in [api, page, check, set, query] {
             assert_eq!(
                 response.status() == StatusCode::FORBIDDEN,
                 rejected,

@@ -13,9 +13,7 @@ use trued_model::id::RepositoryId;
 use trued_model::operator::{Operator, OperatorRole};
 
 const LOWERING_GOAL: &str = "\
--- goal:    two-suffice
 -- summary: Two replicas suffice.
--- subject: repository
 -- repair:  set-replication
 --
 SELECT id AS repository_id, 2 AS desired_replicas FROM repositories WHERE replication_factor > 2
@@ -27,7 +25,7 @@ async fn seed(fixture: &mut ApiFixture) -> RepositoryId {
     let plan = fixture.plan("a").await;
     let finish = format!("/api/v1/imports/{}/finish", plan.id);
     fixture.send("POST", &finish, Some(ApiFixture::receipts(&plan, &[7, 7, 7]))).await;
-    fixture.install(&[LOWERING_GOAL]).await;
+    fixture.install(&[("two-suffice", LOWERING_GOAL)]).await;
     plan.id
 }
 
@@ -85,7 +83,7 @@ async fn approval_needs_the_number_of_waiting_findings() {
 #[tokio::test]
 async fn only_a_lower_minimum_revokes_confirmations_and_says_so() {
     let mut fixture = fixture().await;
-    fixture.install(&[LOWERING_GOAL]).await;
+    fixture.install(&[("two-suffice", LOWERING_GOAL)]).await;
     let db = &fixture.api.admin.db;
     let confirmed = "SELECT count(budget_allowance) FROM goal_states WHERE goal = 'two-suffice'";
     for (minimum, is_kept) in [("3", true), ("2", false)] {
@@ -118,7 +116,7 @@ async fn review_warns_of_lowerings_that_no_confirmation_covers() {
 #[tokio::test]
 async fn override_that_leaves_a_goal_unconfirmed_warns() {
     let mut fixture = fixture().await;
-    fixture.install(&[LOWERING_GOAL]).await;
+    fixture.install(&[("two-suffice", LOWERING_GOAL)]).await;
     let (_, response) = fixture.set_values(json!({ "goals.two-suffice.breaker": "none" })).await;
     let message = response["plan"]["review"]["warnings"].to_string();
     assert!(message.contains("so it is not confirmed"), "{message}");

@@ -9,12 +9,9 @@ use trued_db::{goals, repositories};
 use trued_model::Timestamp;
 
 pub(super) const RUNNING_GOAL: &str = "\
--- goal:       copies-are-many
--- summary:    Every repository asks for enough copies.
--- subject:    repository
--- repair:     re-replicate
--- breaker:    1
--- population: repositories
+-- summary: Every repository asks for enough copies.
+-- repair:  re-replicate
+-- breaker: 1
 --
 -- An example, which no index helps.
 SELECT id AS repository_id, 'few' AS reason FROM repositories WHERE 0 + replication_factor < 3
@@ -35,7 +32,7 @@ pub(super) async fn seed_fleet(fixture: &mut ApiFixture) {
             .await
             .unwrap();
     }
-    fixture.api.admin.definitions = fixed_goals(&[&fixture.parse(RUNNING_GOAL)]);
+    fixture.api.admin.definitions = fixed_goals(&[&fixture.parse("copies-are-many", RUNNING_GOAL)]);
 }
 
 fn edited(text: &str) -> Value {
@@ -46,7 +43,7 @@ fn edited(text: &str) -> Value {
 async fn run_returns_lint_warnings() {
     for mut fixture in fixtures().await {
         let text = RUNNING_GOAL.replace("0 + replication_factor < 3", "object_format = 'md5'");
-        fixture.declare(&text).await;
+        fixture.declare("copies-are-many", &text).await;
         let (_, run) = fixture.send("GET", "/api/v1/goals/copies-are-many/run", None).await;
         assert_eq!(run["total"], json!(0), "{run}");
         assert_eq!(run["warnings"][0]["id"], json!("enum-value"), "{run}");
@@ -68,21 +65,11 @@ async fn run_resolves_repository_names() {
         );
         let (_, plan) = fixture.send("GET", "/api/v1/goals/copies-are-many/explain", None).await;
         assert!(!plan["lines"].as_array().unwrap().is_empty(), "{plan}");
+        assert_eq!(plan["scans"][0]["table"], "repositories", "{plan}");
+        assert_eq!(plan["warnings"], json!([]), "a scan needs no tuning");
         let payload = edited(RUNNING_GOAL);
-        let path = "/api/v1/goals/check";
-        let (_, checked) = fixture.send("POST", path, Some(payload)).await;
-        let scan_warnings = |all: &Value| {
-            let all = all["warnings"].as_array().unwrap().iter();
-            all.filter(|warning| warning["id"] == "large-scan")
-                .map(|warning| warning["rationale"].clone())
-                .collect::<Vec<_>>()
-        };
-        assert_eq!(
-            scan_warnings(&plan),
-            scan_warnings(&checked),
-            "explain and check report the same warnings"
-        );
-        assert_eq!(scan_warnings(&plan).len(), 1, "{plan}");
+        let (_, checked) = fixture.send("POST", "/api/v1/goals/check", Some(payload)).await;
+        assert_eq!(checked["warnings"], plan["warnings"], "explain and check agree");
         fixture.scratch.close().await;
     }
 }
@@ -144,8 +131,8 @@ async fn approving_empty_population_triggers_evaluation() {
 #[tokio::test]
 async fn severity_appears_in_api_and_metrics() {
     for mut fixture in fixtures().await {
-        let text = RUNNING_GOAL.replace("-- subject:", "-- severity:   high\n-- subject:");
-        fixture.declare(&text).await;
+        let text = format!("-- severity: high\n{RUNNING_GOAL}");
+        fixture.declare("copies-are-many", &text).await;
         let (_, details) = fixture.send("GET", "/api/v1/goals/copies-are-many", None).await;
         assert_eq!(details["severity"], "high", "{details}");
         let (_, metrics) = fixture.send("GET", "/metrics", None).await;

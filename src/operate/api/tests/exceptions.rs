@@ -91,7 +91,7 @@ async fn expire(fixture: &ApiFixture) {
 async fn every_kind_is_validated_shown_audited_and_ended() {
     for mut fixture in fixtures().await {
         seed_fleet(&mut fixture).await;
-        fixture.install(&[RUNNING_GOAL]).await;
+        fixture.install(&[("copies-are-many", RUNNING_GOAL)]).await;
         for (request, target) in [
             (pause(GOAL), GOAL),
             (mute("redis_down"), "REDIS_DOWN"),
@@ -137,7 +137,7 @@ async fn every_kind_is_validated_shown_audited_and_ended() {
 #[tokio::test]
 async fn invalid_exception_is_explained_and_not_stored() {
     let mut fixture = fixture().await;
-    fixture.install(&[RUNNING_GOAL]).await;
+    fixture.install(&[("copies-are-many", RUNNING_GOAL)]).await;
     let suggestion = "`trued exception mute GOAL_UNMET:copies-are-many --for 2h";
     for (request, expected, text) in [
         (pause("copies-are-mny"), 404, "did you mean copies-are-many?"),
@@ -193,7 +193,9 @@ async fn count_is_bounded_without_expired_and_replaced_exceptions() {
 #[tokio::test]
 async fn mute_silences_a_warning_until_it_expires() {
     let mut fixture = fixture().await;
-    let goal = fixture.declare(&RUNNING_GOAL.replace("-- repair:     re-replicate\n", "")).await;
+    let goal = fixture
+        .declare("copies-are-many", &RUNNING_GOAL.replace("-- repair:  re-replicate\n", ""))
+        .await;
     merge(&fixture, &goal, 1).await;
     assert!(add(&fixture, pause(GOAL)).await.contains("no repair, so the pause has no effect"));
     let status = get(&fixture, "/status").await;
@@ -213,12 +215,17 @@ async fn mute_silences_a_warning_until_it_expires() {
 #[tokio::test]
 async fn pause_outlives_revisions_and_never_expires_once_its_goal_deletes() {
     for mut fixture in fixtures().await {
-        fixture.install(&[RUNNING_GOAL]).await;
+        fixture.install(&[("copies-are-many", RUNNING_GOAL)]).await;
         add(&fixture, pause(GOAL)).await;
         fixture.install(&[]).await;
         assert!(list(&fixture).await[0]["until"].is_i64());
 
-        fixture.install(&[&RUNNING_GOAL.replace("re-replicate", "remove-repository")]).await;
+        fixture
+            .install(&[(
+                "copies-are-many",
+                &RUNNING_GOAL.replace("re-replicate", "remove-repository"),
+            )])
+            .await;
         expire(&fixture).await;
         assert_eq!(list(&fixture).await[0]["effect"]["goal"], GOAL);
         assert!(add(&fixture, pause(GOAL)).await.contains("never expires"));
@@ -235,7 +242,7 @@ async fn pause_outlives_revisions_and_never_expires_once_its_goal_deletes() {
 #[tokio::test]
 async fn holding_back_healing_warns_and_needs_an_admin_beyond_a_day() {
     let mut fixture = fixture().await;
-    fixture.install(&[RUNNING_GOAL]).await;
+    fixture.install(&[("copies-are-many", RUNNING_GOAL)]).await;
     let admin = &fixture.api.admin;
     let operator = Operator { name: "ann".into(), role: OperatorRole::Operator };
     let refusal = async |request: Value| {

@@ -22,11 +22,8 @@ use trued_testkit::goals::builtin;
 const REVISIONS: &str = "/api/v1/revisions";
 
 const EU_RULE: &str = "\
--- goal:    eu
 -- summary: Repositories under eu/ are stored only in the EU.
 -- kind:    strict-placement
--- subject: replica
--- repair:  relocate
 SELECT repository_id, fileserver_id
   FROM placements
  WHERE repository LIKE 'eu/%'
@@ -146,6 +143,7 @@ async fn a_change_that_would_refuse_clients_needs_an_admin_and_a_confirmation() 
         for source in [
             set("routing.rules", "/read => /rack/misspelled | /fail"),
             set("replication.default", "16"),
+            rule("owner = 'asia'"),
             rule("repository LIKE '%-secret'"),
             rule(
                 "repository_id IN (SELECT repository_id FROM repository_labels

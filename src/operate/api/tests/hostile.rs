@@ -122,7 +122,9 @@ async fn nul_in_a_url_is_a_bad_request() {
 #[tokio::test]
 async fn mistake_in_a_goal_is_not_a_server_error() {
     let mut fixture = super::fixture().await;
-    fixture.declare(&RUNNING_GOAL.replace("replication_factor", "no_such")).await;
+    fixture
+        .declare("copies-are-many", &RUNNING_GOAL.replace("replication_factor", "no_such"))
+        .await;
     let (status, reply) = fixture.send("GET", "/api/v1/goals/copies-are-many/run", None).await;
     assert_eq!(status, StatusCode::CONFLICT, "{reply}");
     assert!(reply.to_string().contains("no_such"), "{reply}");

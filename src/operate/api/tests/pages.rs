@@ -31,16 +31,15 @@ pub(super) fn section<'a>(page: &'a str, id: &str) -> &'a str {
 
 /// Installs the goal that owns the findings of a [`SyntheticBacklog`].
 async fn install_goal(fixture: &mut ApiFixture) {
-    let text = RUNNING_GOAL.replace("copies-are-many", "copies-suffice").replace("few", "<b>");
-    fixture.declare(&text).await;
+    fixture.declare("copies-suffice", &RUNNING_GOAL.replace("few", "<b>")).await;
 }
 
 #[tokio::test]
 async fn unmet_goal_without_repairs_needs_attention() {
     let mut fixture = super::fixture().await;
-    let text = "-- goal: small\n-- summary: S.\n-- subject: repository\n\
+    let text = "-- summary: S.\n\
                 SELECT id AS repository_id FROM repositories WHERE bytes > 9;\n";
-    let goal = fixture.declare(text).await;
+    let goal = fixture.declare("small", text).await;
     super::reporting::merge(&fixture, &goal, 1).await;
     let page = get(&fixture, "/").await;
     assert!(page.contains("Attention needed") && !page.contains("in progress"), "{page}");

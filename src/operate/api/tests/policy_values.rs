@@ -10,9 +10,7 @@ use trued_model::cron;
 
 /// A goal with a parameter. Returns repositories whose replication factor is below it.
 const PARAMETERIZED_GOAL: &str = "\
--- goal:    copies-are-many
 -- summary: Every repository asks for enough copies.
--- subject: repository
 -- param:   least = 3
 --
 SELECT id AS repository_id FROM repositories WHERE replication_factor < :least
@@ -22,7 +20,12 @@ SELECT id AS repository_id FROM repositories WHERE replication_factor < :least
 async fn value_of_an_own_goal_is_set_in_its_file_and_applies_immediately() {
     for mut fixture in fixtures().await {
         seed_fleet(&mut fixture).await;
-        fixture.install(&[&PARAMETERIZED_GOAL.replace("enough copies", ":least copies")]).await;
+        fixture
+            .install(&[(
+                "copies-are-many",
+                &PARAMETERIZED_GOAL.replace("enough copies", ":least copies"),
+            )])
+            .await;
         let key = "goals.copies-are-many.param.least";
         for (least, total) in [("9", 4), ("3", 1)] {
             let (status, response) = fixture.set_values(json!({ key: least })).await;
@@ -87,7 +90,7 @@ async fn entry_that_this_version_cannot_read_is_reported_until_it_is_unset() {
 #[tokio::test]
 async fn rollback_restores_a_removed_goal_with_the_mode_that_was_set() {
     for mut fixture in fixtures().await {
-        fixture.install(&[RUNNING_GOAL]).await;
+        fixture.install(&[("copies-are-many", RUNNING_GOAL)]).await;
         let key = "goals.copies-are-many.mode";
         let (_, stopped) = fixture.set_values(json!({ key: "observe" })).await;
         fixture.change_policy(json!({ "files": {} }), None).await;
@@ -101,7 +104,7 @@ async fn rollback_restores_a_removed_goal_with_the_mode_that_was_set() {
 #[tokio::test]
 async fn shows_default_schedule() {
     for mut fixture in fixtures().await {
-        fixture.declare(PARAMETERIZED_GOAL).await;
+        fixture.declare("copies-are-many", PARAMETERIZED_GOAL).await;
         let default_schedule = cron::parse("0 */2 * * * *").unwrap();
         fixture.api.admin.default_schedule = Some(default_schedule);
         let (_, details) = fixture.send("GET", "/api/v1/goals/copies-are-many", None).await;
@@ -113,11 +116,11 @@ async fn shows_default_schedule() {
 #[tokio::test]
 async fn empty_backlog_explains_report_only_goal() {
     for mut fixture in fixtures().await {
-        let observes = RUNNING_GOAL.replace("-- breaker:    1", "-- mode:       observe");
+        let observes = RUNNING_GOAL.replace("-- breaker: 1", "-- mode: observe");
         for (text, why) in
             [(PARAMETERIZED_GOAL, "has no repair"), (observes.as_str(), "is in observe mode")]
         {
-            fixture.declare(text).await;
+            fixture.declare("copies-are-many", text).await;
             let (_, list) = fixture.send("GET", "/api/v1/backlog?goal=copies-are-many", None).await;
             let note = format!(
                 "goal copies-are-many {why}: `trued goal run copies-are-many` lists its violations"
@@ -136,7 +139,7 @@ async fn empty_backlog_explains_report_only_goal() {
 async fn empty_backlog_counts_report_only_findings() {
     for mut fixture in fixtures().await {
         seed_fleet(&mut fixture).await;
-        let goal = |name: &str| fixture.parse(&PARAMETERIZED_GOAL.replace("copies-are-many", name));
+        let goal = |name: &str| fixture.parse(name, PARAMETERIZED_GOAL);
         let first = goal("copies-are-many");
         let other = goal("copies-are-few");
         merge(&fixture, &first, 1).await;

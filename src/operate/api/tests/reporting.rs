@@ -7,7 +7,7 @@ use axum::http::StatusCode;
 use serde_json::{Value, json};
 use std::path::Path;
 use std::time::Duration;
-use trued_db::findings::{BreakerCheck, FindingMerge, MergeParams};
+use trued_db::findings::{FindingMerge, MergeParams};
 use trued_db::{circuit_breakers, components, fileservers};
 use trued_goals::Goal;
 use trued_model::circuit_breaker::{BreakerObservation, PARTITIONED};
@@ -21,9 +21,7 @@ use trued_testkit::mtls::component;
 
 /// A goal with a repair and the default circuit breaker.
 const MATCH_ALL_GOAL: &str = "\
--- goal: everything-is-wrong
 -- summary: Somebody meant something else.
--- subject: repository
 -- repair: re-replicate
 
 SELECT id AS repository_id FROM repositories WHERE true
@@ -53,8 +51,7 @@ async fn merge_subjects(
         backoff: vec![std::time::Duration::ZERO],
         stuck_after: 3,
         max_findings: 1_000,
-        required_evaluations: 1,
-        breaker: goal.circuit_breaker.limit().map(|bound| BreakerCheck { bound, population: None }),
+        breaker: goal.circuit_breaker.limit(),
         step: None,
     };
     let row = |subject| Violation {
@@ -113,7 +110,7 @@ async fn no_forecast_while_awaiting_approval() {
 #[tokio::test]
 async fn forecast_respects_the_start_limit() {
     let mut fixture = super::fixture().await;
-    let goal = fixture.declare(MATCH_ALL_GOAL).await;
+    let goal = fixture.declare("everything-is-wrong", MATCH_ALL_GOAL).await;
     let db = &fixture.api.admin.db;
     trued_db::testing::exceptions::limit(db, "re-replicate.starts_per_minute", 3).await;
     for left in [33, 30, 27] {
@@ -307,7 +304,7 @@ async fn partitioned_controller_raises_health_code() {
 async fn goal_is_unevaluated_for_newer_repository() {
     for mut fixture in fixtures().await {
         fixture.add_fileservers(3).await;
-        let goal = fixture.declare(MATCH_ALL_GOAL).await;
+        let goal = fixture.declare("everything-is-wrong", MATCH_ALL_GOAL).await;
         let default_schedule = cron::parse("0 */2 * * * *").unwrap();
         fixture.api.admin.default_schedule = Some(default_schedule);
         merge(&fixture, &goal, 0).await;
@@ -331,8 +328,7 @@ async fn goal_is_unevaluated_for_newer_repository() {
 
 #[tokio::test]
 async fn why_reports_key_subjects() {
-    let text =
-        "-- goal: backups-work\n-- summary: They do.\n-- subject: key\n\nSELECT 'db 1' AS key;";
+    let text = "-- summary: They do.\n\nSELECT 'db 1' AS key;";
     for fixture in fixtures().await {
         let path = Path::new("goals/backups-work.sql");
         let engine = fixture.api.admin.source.engine();
@@ -380,7 +376,7 @@ async fn met_goal_with_empty_population_is_labelled_and_healthy() {
 #[tokio::test]
 async fn degraded_repository_warns_although_every_goal_is_met() {
     for mut fixture in fixtures().await {
-        let goal = fixture.declare(MATCH_ALL_GOAL).await;
+        let goal = fixture.declare("everything-is-wrong", MATCH_ALL_GOAL).await;
         merge(&fixture, &goal, 0).await;
         fixture.add_fileservers(3).await;
         assert_eq!(status(&fixture).await["health"]["level"], "HEALTH_OK");
@@ -399,7 +395,7 @@ async fn degraded_repository_warns_although_every_goal_is_met() {
 #[tokio::test]
 async fn changed_goal_is_unknown_until_it_is_evaluated() {
     for mut fixture in fixtures().await {
-        fixture.install(&[MATCH_ALL_GOAL]).await;
+        fixture.install(&[("everything-is-wrong", MATCH_ALL_GOAL)]).await;
         let admin = &fixture.api.admin;
         let state = async |name: &str| {
             let (_, shown) = fixture.send("GET", &format!("/api/v1/goals/{name}"), None).await;
@@ -422,17 +418,45 @@ async fn changed_goal_is_unknown_until_it_is_evaluated() {
 }
 
 #[tokio::test]
-async fn builtin_goals_of_unconfigured_features_have_no_population() {
+async fn builtin_goals_of_unconfigured_features_are_off() {
     for mut fixture in fixtures().await {
         fixture.install(&[]).await;
         let admin = &fixture.api.admin;
         let features = ["backups-", "lfs-", "events-", "mirrors-", "zones-"];
         for (name, goal) in &admin.definitions.current().goals {
             let (sender, _receiver) = tokio::sync::mpsc::channel(1);
-            let population = admin.source.evaluate(goal, sender).await.unwrap().population;
-            let is_off = goal.population.is_some() && population.is_none();
+            let is_off = admin.source.evaluate(goal, sender).await.unwrap().is_off;
             assert_eq!(is_off, features.iter().any(|prefix| name.starts_with(prefix)), "{name}");
         }
+        fixture.scratch.close().await;
+    }
+}
+
+#[tokio::test]
+async fn expensive_goal_runs_less_often_and_is_stale_only_after_its_rest() {
+    for mut fixture in fixtures().await {
+        let text = "-- schedule: 0 */2 * * * *\nSELECT 'a' AS key;\n";
+        fixture.install(&[("scan", text)]).await;
+        for (minutes_ago, is_stale) in [(49_i64, false), (90, true)] {
+            let evaluated = r"
+                UPDATE goal_states
+                   SET state = 'met',
+                       evaluated_at = (SELECT now FROM clock) - $1,
+                       duration_ms = 300000
+                 WHERE goal = 'scan'";
+            let query = trued_db::testing::query(&fixture.api.admin.db, evaluated);
+            query.bind(minutes_ago * 60_000).execute().await.unwrap();
+            let status = status(&fixture).await;
+            let codes = status["health"]["codes"].as_array().unwrap();
+            assert_eq!(codes.contains(&json!("GOAL_STALE")), is_stale, "{codes:?}");
+            let mut goals = status["goals"].as_array().unwrap().iter();
+            assert_eq!(
+                goals.find(|goal| goal["name"] == "scan").unwrap()["slowed_to_ms"],
+                3_000_000
+            );
+        }
+        let (_, shown) = fixture.send("GET", "/api/v1/goals/scan", None).await;
+        assert_eq!(shown["slowed_to_ms"], 3_000_000, "{shown}");
         fixture.scratch.close().await;
     }
 }

@@ -10,9 +10,7 @@ const PATH: &str = "goals/copies-are-many.sql";
 
 /// Lowers the factor of one repository of [`seed_fleet`].
 const LOWERING_GOAL: &str = "\
--- goal:    copies-are-many
 -- summary: No repository has more than three replicas.
--- subject: repository
 -- repair:  set-replication
 --
 SELECT id AS repository_id, 3 AS desired_replicas
@@ -93,7 +91,7 @@ async fn invalid_file_is_reported_and_never_applied() {
         let (status, plan) = fixture.send("POST", "/api/v1/plan", Some(payload)).await;
         assert_eq!(status, StatusCode::OK, "{plan}");
         let error = plan["review"]["errors"][0].as_str().unwrap();
-        assert!(error.starts_with("goals/copies-are-many.sql:9:"), "{error}");
+        assert!(error.starts_with("goals/copies-are-many.sql:6:"), "{error}");
         assert!(error.contains("(42P01); did you mean"), "{error}");
         assert_eq!(plan["simulation"], Value::Null);
 

@@ -24,11 +24,10 @@ async fn seed(fixture: &ApiFixture) {
 
 async fn declare(fixture: &mut ApiFixture, condition: &str) {
     let text = format!(
-        "-- goal: eu\n-- summary: X.\n-- kind: strict-placement\n-- subject: replica\n\
-         -- repair: relocate\n--\n\
+        "-- summary: X.\n-- kind: strict-placement\n--\n\
          SELECT repository_id, fileserver_id FROM placements WHERE {condition};"
     );
-    fixture.declare(&text).await;
+    fixture.declare("eu", &text).await;
 }
 
 /// Returns what the response says after the change itself.

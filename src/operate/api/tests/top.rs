@@ -18,7 +18,7 @@ async fn record(fixture: &ApiFixture, age: i64, fileserver: i64, key: &str, meas
     trued_db::testing::query(
         db,
         r"
-        INSERT INTO traffic_minutes
+        INSERT INTO traffic
                (minute, fileserver_id, dimension, name, bucket, requests, cpu_ms, bytes,
                 wait_ms, cache_hits, queued, shed)
         VALUES ($1, $2, $3, $4, 1, $5, $6, $7, $8, 3, 2, 1)",

@@ -12,13 +12,14 @@ use axum::response::{IntoResponse as _, Response};
 use serde::Deserialize;
 use std::path::Path;
 use trued_admin::Admin;
-use trued_admin::reconciliation::{goals, plans};
+use trued_admin::reconciliation::{goal_tools, goals, plans};
 use trued_api_types::{ChangeSource, PlanRequest, PlanResponse};
 use trued_goals::file::{is_valid_name, stem};
 use trued_goals::template::GoalTemplate;
 use trued_model::finding::Violation;
 use trued_model::goal::SubjectKind;
 use trued_model::operator::OperatorRole;
+use trued_model::query::PublishedView;
 use trued_model::revision::DefinitionFiles;
 
 const NEW_GOAL_NAME: &str = "my-goal";
@@ -67,12 +68,21 @@ struct EditorPage {
     plan: Option<PlanResponse>,
     /// Why there is no plan.
     problem: Option<String>,
+    views: Vec<PublishedView>,
 }
 
 impl EditorPage {
-    fn new(user: &UiUser, draft: GoalFile) -> Self {
-        let can_plan = user.operator.has_role(OperatorRole::Planner);
-        Self { layout: PageLayout::new("/goals", user), can_plan, draft, plan: None, problem: None }
+    async fn new(admin: &Admin, user: &UiUser, draft: GoalFile) -> Self {
+        // An error page would lose the draft, so the page only says that the list is missing.
+        let views = goal_tools::views(admin).await.map(|list| list.views).unwrap_or_default();
+        Self {
+            layout: PageLayout::new("/goals", user),
+            can_plan: user.operator.has_role(OperatorRole::Planner),
+            draft,
+            plan: None,
+            problem: None,
+            views,
+        }
     }
 
     fn subject_name(&self, row: &Violation) -> String {
@@ -101,7 +111,7 @@ pub async fn show(
             text: template.map(|template| template.goal).unwrap_or_default(),
         }
     };
-    page(&EditorPage::new(&user, draft))
+    page(&EditorPage::new(&admin, &user, draft).await)
 }
 
 /// `POST /editor`
@@ -115,7 +125,7 @@ pub async fn plan(
         Ok(plan) => (Some(plan), None),
         Err(error) => (None, Some(error.body.message)),
     };
-    page(&EditorPage { plan, problem, ..EditorPage::new(&user, draft) })
+    page(&EditorPage { plan, problem, ..EditorPage::new(&admin, &user, draft).await })
 }
 
 async fn plan_draft(

@@ -8,7 +8,7 @@ use trued_model::humanize::truncate;
 const MAX_QUERY_CHARS: usize = 20_000;
 
 /// The words that are highlighted, separated by whitespace.
-const KEYWORDS: &str = "all and any as asc between by case cast cross desc distinct else end \
+pub const KEYWORDS: &str = "all and any as asc between by case cast cross desc distinct else end \
     except exists false filter from full group having in inner intersect is join lateral left \
     like limit materialized not null offset on or order outer over partition recursive right \
     select then true union using values when where window with";

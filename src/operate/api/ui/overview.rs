@@ -292,6 +292,7 @@ mod tests {
         let goal = GoalSummary {
             group: trued_api_types::GoalGroup::Own,
             no_subjects: false,
+            slowed_to_ms: None,
             name: "replicas-suffice".into(),
             state: GoalState::Unmet,
             findings: 3,
@@ -299,7 +300,7 @@ mod tests {
             evaluated_at: None,
             duration_ms: None,
             error: None,
-            health: None,
+            severity: None,
             paused: None,
         };
         let forecast = GoalForecast {

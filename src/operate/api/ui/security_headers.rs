@@ -1,5 +1,5 @@
 //! Middleware that adds security headers to all responses and renders errors as HTML for browsers.
-//! Also serves the embedded stylesheet, script and icon.
+//! Also serves the embedded stylesheet, scripts and icon.
 
 use super::filters;
 use super::layout::PageLayout;
@@ -16,6 +16,8 @@ use trued_api_types::ErrorBody;
 pub const STYLE: &str = "/assets/pages.css";
 /// URL path of the script.
 pub const SCRIPT: &str = "/assets/pages.js";
+/// URL path of the SQL editor, which is too large to load on every page.
+pub const EDITOR_SCRIPT: &str = "/assets/editor.js";
 /// URL path of the icon.
 pub const ICON: &str = "/assets/icon.svg";
 
@@ -112,6 +114,18 @@ pub async fn script() -> impl IntoResponse {
         "\n*/\n",
         include_str!("assets/uplot-1.6.32/uPlot.iife.min.js"),
         include_str!("assets/charts.js"),
+    );
+    asset("text/javascript; charset=utf-8", text)
+}
+
+/// `GET /assets/editor.js`
+pub async fn editor_script() -> impl IntoResponse {
+    let text = concat!(
+        "/*!\n",
+        include_str!("assets/codemirror/LICENSE"),
+        "*/\n",
+        include_str!("assets/codemirror/codemirror.min.js"),
+        include_str!("assets/editor.js"),
     );
     asset("text/javascript; charset=utf-8", text)
 }

@@ -16,6 +16,7 @@ use trued_api_types::{ChangeSource, PlanChange, PlanRequest, PlanResponse};
 use trued_goals::library;
 use trued_model::revision::{ChangeReview, DefinitionFiles, GoalPreview, POLICY_FILE, RiskKind};
 use trued_model::simulation::{NewFileserver, Scenario, SimulationReport};
+use trued_model::storage_limit::REFUSES_GROWTH;
 
 #[derive(Debug, Args)]
 #[command(after_help = examples(&[
@@ -204,6 +205,7 @@ pub(super) fn render_effects(plan: &PlanResponse) -> String {
 fn format_preview(goal: &GoalPreview, names: &BTreeMap<String, String>) -> String {
     let repair = match &goal.repair {
         Some(repair) => format!("repair {repair}"),
+        None if goal.refuses_growth => REFUSES_GROWTH.to_owned(),
         None => "report only".to_owned(),
     };
     let mut text = format!("{}: {} now, {repair}\n", goal.goal, counted(goal.rows, "row"));
@@ -297,6 +299,7 @@ mod tests {
             repair: Some("remove".into()),
             rows: 1_202,
             sample: vec![row(4), row(7)],
+            refuses_growth: false,
             destructive: Some(DestructiveEffect {
                 description: "removes repositories".into(),
                 subjects: 1_202,

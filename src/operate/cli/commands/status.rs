@@ -225,7 +225,7 @@ fn shorten_errors(causes: &mut [String], codes: &[HealthCode], lines: usize) -> 
 
 /// Orders goals for lists that are trimmed from the end: errors, then those with a health code.
 fn display_order(goal: &GoalSummary) -> impl Ord + use<> {
-    let has_no_code = goal.health.is_none() || goal.is_routine();
+    let has_no_code = !goal.severity.is_some_and(trued_model::goal::Severity::is_health_code);
     (goal.error.is_none(), goal.state.is_settled(), has_no_code, goal.group)
 }
 
@@ -271,7 +271,7 @@ fn detail_lists(
     let is_listed = |goal: &&GoalSummary| {
         let is_quiet =
             goal.state.is_settled() || (is_routine_work(goal) && extent == Extent::OneScreen);
-        !is_quiet || goal.error.is_some() || goal.is_paused()
+        !is_quiet || goal.error.is_some() || goal.is_paused() || goal.slowed_to_ms.is_some()
     };
     let mut goals: Vec<_> = status.goals.iter().filter(is_listed).collect();
     goals.sort_by_key(|goal| display_order(goal));
@@ -476,6 +476,10 @@ fn format_goal_state(goal: &GoalSummary) -> String {
         let _ = write!(line, ": {error}");
     } else if goal.state == GoalState::Unknown {
         line.push_str(": this version has not been evaluated yet");
+    }
+    if let Some(interval) = goal.slowed_to_ms {
+        let interval = format_duration(interval.to_duration());
+        let _ = write!(line, "; its query is expensive, so it runs less often: every {interval}");
     }
     line
 }

@@ -27,8 +27,8 @@ const MAX_FINDINGS_SHOWN: usize = 10;
 #[derive(Debug, Args)]
 #[command(after_help = examples(&["trued why team/site"]))]
 pub struct WhyArgs {
-    /// Name or ID of a repository or fileserver, REPOSITORY@FILESERVER, or key:TEXT as shown in the
-    /// backlog.
+    /// Name or ID of a repository or fileserver, REPOSITORY@FILESERVER, owner:NAME, or key:TEXT as
+    /// shown in the backlog.
     pub subject: String,
 }
 

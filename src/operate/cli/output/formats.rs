@@ -89,6 +89,13 @@ fn yaml_key(name: &str) -> String {
     if is_plain && !name.is_empty() { name.to_owned() } else { quote_string(name) }
 }
 
+/// Renders RFC 4180 CSV with a header row.
+pub fn csv(names: &[String], rows: &[Vec<String>]) -> String {
+    let mut lines = vec![csv_line(names)];
+    lines.extend(rows.iter().map(|row| csv_line(row)));
+    lines.join("\n")
+}
+
 fn csv_line(cells: &[String]) -> String {
     cells.iter().map(|cell| csv_cell(cell)).collect::<Vec<_>>().join(",")
 }
@@ -233,12 +240,9 @@ impl OrderedJson {
         out.push((name.to_owned(), value));
     }
 
-    /// Renders RFC 4180 CSV with a header row.
     pub fn csv(&self) -> String {
         let FlatTable { names, rows } = self.to_table();
-        let mut lines = vec![csv_line(&names)];
-        lines.extend(rows.iter().map(|row| csv_line(row)));
-        lines.join("\n")
+        csv(&names, &rows)
     }
 }
 

@@ -116,7 +116,7 @@ mod tests {
             ("key = \"x\"", "valid keys: url, secret_file, events"),
             ("url = \"chat.example\"", "is not a URL such as http://"),
             ("goals = [\"*-big\"]", "or a prefix followed by *"),
-            ("min_severity = \"urgent\"", "is not one of: low, normal, high"),
+            ("min_severity = \"urgent\"", "is not one of: routine, low, normal, high"),
             ("url = 7", "is not a URL"),
             ("url = 1.5", "expected a URL"),
         ] {

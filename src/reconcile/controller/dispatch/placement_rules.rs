@@ -5,6 +5,8 @@
 //! and later rounds read that batch's findings again, wherever they are in their queues. No finding
 //! waits for a rule whose last query failed; the planner receives the error and the rule's last
 //! recorded verdicts instead. The same goes for a rule that this version cannot parse.
+//!
+//! That describes row rules. [Relational ones](relational) are asked after a step is planned.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,6 +26,10 @@ use trued_planner::{Repair, RepairSet};
 use trued_revisions::Definitions;
 
 use crate::ControllerContext;
+use relational::RelationalRules;
+
+mod judge;
+mod relational;
 
 /// Time for which a result is reused. A changed label takes this long to affect placement, except
 /// under a strict rule, which the worker queries again.
@@ -82,6 +88,7 @@ impl CheckedFindings {
 #[derive(Debug, Default)]
 pub(crate) struct PlacementRules {
     rules: Vec<RuleCache>,
+    pub(super) relational: RelationalRules,
     /// The current batch: repositories whose findings wait for a query.
     batch: BTreeSet<RepositoryId>,
     /// The newest fileserver. Results from before it was added do not forbid it.
@@ -91,7 +98,7 @@ pub(crate) struct PlacementRules {
 impl PlacementRules {
     /// Waits for the running queries, and returns whether there were any.
     pub(crate) async fn finish_queries(&mut self) -> bool {
-        let mut waited = false;
+        let mut waited = self.relational.finish().await;
         for rule in &mut self.rules {
             if let Some(joined) = rule.running.join_next().await {
                 rule.store(joined, Instant::now());
@@ -107,10 +114,10 @@ impl PlacementRules {
         shared: &ControllerContext,
         selected: &mut Vec<Finding>,
     ) -> trued_db::Result<()> {
-        if self.batch.is_empty() {
+        let ids: Vec<_> = self.batch.iter().copied().chain(self.relational.waiting()).collect();
+        if ids.is_empty() {
             return Ok(());
         }
-        let ids: Vec<_> = self.batch.iter().copied().collect();
         let waiting = findings::ready_for_repositories(&shared.database, &ids, MAX_REREAD).await?;
         let known: BTreeSet<_> = selected.iter().map(|finding| finding.id).collect();
         let repairs = shared.repairs();
@@ -169,13 +176,14 @@ impl PlacementRules {
 
     /// Drops the state of changed rules, collects finished queries and expires results.
     fn refresh(&mut self, active: &Definitions, fileservers: &[Fileserver], now: Instant) {
+        self.relational.refresh(active.relational_rules(), now);
         let newest = fileservers.iter().map(|server| server.id).max();
         if std::mem::replace(&mut self.newest_fileserver, newest) != newest {
             self.rules.clear();
         }
 
         let mut previous = std::mem::take(&mut self.rules);
-        for goal in active.placement_rules() {
+        for goal in active.row_rules() {
             let unchanged = previous.iter().position(|rule| rule.goal == goal);
             let mut rule = match unchanged {
                 Some(index) => previous.swap_remove(index),
@@ -212,6 +220,7 @@ fn unknown_rule(active: &Definitions, name: &str) -> Option<RuleResult> {
     (!is_known).then(|| RuleResult {
         goal: name.to_owned(),
         is_strict: false,
+        is_relational: false,
         forbidden: Arc::default(),
         error: Some(error.into()),
     })

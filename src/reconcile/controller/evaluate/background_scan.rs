@@ -96,8 +96,8 @@ pub(crate) async fn check_drift(shared: &ControllerContext, goal: &Goal, evaluat
             tracing::warn!(
                 target: "trued::event",
                 kind = "background_scan.drift", goal = goal.name, found, example = %example,
-                "{} of {} found outside its scope, including {example}: check that `scope: \
-                 candidates` is correct",
+                "{} of {} found outside the candidates, including {example}: if a healthy \
+                 repository can violate the goal, it must read repository_redundancy",
                 format_count(found, "violation"), goal.name,
             );
         }

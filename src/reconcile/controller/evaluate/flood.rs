@@ -38,8 +38,9 @@ impl FloodGuard {
     ) -> Self {
         let repairs = shared.repairs();
         let repair = goal.repair.as_deref().and_then(|name| repairs.get(name));
-        let urgent =
-            goal.mode == GoalMode::Repair && repair.is_some_and(|repair| !repair.is_preemptible());
+        let urgent = shared.definitions.current().is_builtin(&goal.name)
+            && goal.mode == GoalMode::Repair
+            && repair.is_some_and(|repair| !repair.is_preemptible());
         let lease = LeaderLease::new(
             &shared.database,
             &format!("{LEASE_PREFIX}{}", goal.name),

@@ -8,7 +8,7 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tracing::Instrument as _;
 use trued_db::error::format_chain;
-use trued_db::findings::{BreakerCheck, FindingMerge, MergeParams, MergeSummary};
+use trued_db::findings::{FindingMerge, MergeParams, MergeSummary};
 use trued_db::goals::{self, record_failure};
 use trued_goals::session::EvaluationSummary;
 use trued_goals::{Goal, overrides};
@@ -45,6 +45,8 @@ pub(crate) struct EvaluationRequest<'a> {
     pub(crate) goal: &'a Goal,
     /// Time until the next evaluation. Zero if this one was triggered.
     pub(crate) period: Duration,
+    /// Attempts that ended within this time are not counted as ineffective yet.
+    pub(crate) grace: Duration,
     /// The goal's stored status before this evaluation.
     pub(crate) before: Option<GoalStatus>,
 }
@@ -117,7 +119,7 @@ async fn query_and_merge(
     let goal = request.goal;
     let refreshed_at =
         if goal.candidates_only { candidates.refresh(request.period).await? } else { start };
-    let lag = start.saturating_duration_since(refreshed_at);
+    let lag = start.saturating_duration_since(refreshed_at).max(request.grace);
 
     let (rows, batches) = mpsc::channel(CHANNEL_CAPACITY);
     let collect = collect_rows(shared, merge_params(shared, goal, started_at, lag), batches, flood);
@@ -130,20 +132,17 @@ async fn query_and_merge(
 
     // If both failed, the merge is the cause: the session lost its receiver.
     let mut merge = merge?;
-    let EvaluationSummary { truncated, population, .. } =
+    let EvaluationSummary { truncated, population, is_off, .. } =
         evaluated.map_err(|problem| problem.message)?;
     let previous = check_population(shared, goal, population).await?;
 
-    merge.set_population(population);
     if truncated {
         merge.mark_truncated();
     }
-    if goal.population.is_some() && population.is_none() {
-        if merge.state() == GoalState::Unmet {
-            return Err(format!("{NO_DATA_CODE}: there are violations but no population"));
-        }
+    if is_off {
         merge.mark_off();
     }
+    merge.limit_findings(shared.definitions.current().max_findings(goal));
     let state = merge.state();
     let merged = merge.finish(start.elapsed()).await.map_err(|error| format_chain(&error))?;
     if previous != population {
@@ -163,22 +162,22 @@ fn write_timeout_error(goal: &Goal, limit: Duration) -> String {
     )
 }
 
-/// Rejects an evaluation whose population has dropped to zero. Such a result means missing data and
-/// must not open or close findings. Returns the stored population.
+/// Rejects an evaluation whose population has dropped to zero other than by removals. Such a
+/// result means missing data and must not open or close findings. Returns the stored population.
 async fn check_population(
     shared: &ControllerContext,
     goal: &Goal,
     population: Option<i64>,
 ) -> Result<Option<i64>, String> {
-    if goal.population.is_none() {
-        return Ok(None);
-    }
     let previous = goals::population(&shared.database, &goal.name)
         .await
         .map_err(|error| format_chain(&error))?;
     if let Some(before) = previous
         && before > 0
         && population.is_some_and(|count| count <= 0)
+        && !goals::all_repositories_removed(&shared.database)
+            .await
+            .map_err(|error| format_chain(&error))?
     {
         return Err(format!("{NO_DATA_CODE}: the population dropped from {before} to zero"));
     }
@@ -230,11 +229,7 @@ fn merge_params(
         lag,
         backoff,
         stuck_after,
-        required_evaluations: goal.min_consecutive,
-        breaker: goal
-            .circuit_breaker
-            .limit_for(step)
-            .map(|bound| BreakerCheck { bound, population: None }),
+        breaker: goal.circuit_breaker.limit_for(step),
         step,
         max_findings: i64::try_from(goal.max_rows).unwrap_or(i64::MAX),
     }
@@ -260,7 +255,7 @@ fn report_success(
     if merged.returned > max_rows || merged.truncated {
         tracing::warn!(
             max_rows,
-            "more rows than max-rows; the rest become findings after these are repaired"
+            "more rows than can be stored; the rest become findings after these are repaired"
         );
     }
     if merged.opened > 0 {
@@ -335,7 +330,7 @@ mod tests {
 
     #[test]
     fn write_timeout_does_not_blame_query() {
-        let text = "-- goal: x\n-- summary: X.\n-- subject: key\n--\nSELECT 'a' AS key;\n";
+        let text = "-- summary: X.\n--\nSELECT 'a' AS key;\n";
         let goal = Goal::parse(Path::new("x.sql"), text, SqlEngine::Sqlite).unwrap();
         let message = write_timeout_error(&goal, Duration::from_secs(45));
         assert!(message.starts_with("x.sql: results were not written within 45 s"), "{message}");

@@ -29,6 +29,8 @@ const STARTUP_LOOKBACK: Duration = Duration::from_mins(1);
 const MIN_DEBOUNCE: Duration = Duration::from_secs(1);
 /// That pause as a multiple of the evaluation's duration. It limits the load from constant events.
 const DEBOUNCE_FACTOR: u32 = 10;
+/// Age from which a triggered evaluation judges an attempt whose effect may be late.
+const LATE_EFFECT_GRACE: Duration = Duration::from_mins(2);
 
 /// The events known to this controller. Times are by the database clock.
 #[derive(Debug, Clone, Default)]
@@ -87,6 +89,13 @@ pub(crate) fn debounce(duration: Duration) -> Duration {
     duration.saturating_mul(DEBOUNCE_FACTOR).max(MIN_DEBOUNCE)
 }
 
+/// Returns how long a triggered evaluation lets an attempt take effect. Only `repair-finished`
+/// declares that the effect is immediate.
+pub(crate) fn grace(goal: &Goal) -> Duration {
+    let is_immediate = goal.triggers.contains(&GoalEvent::RepairFinished);
+    if is_immediate { Duration::ZERO } else { LATE_EFFECT_GRACE }
+}
+
 /// Collects events until stopped.
 pub(crate) async fn run(shared: Arc<ControllerContext>, stop: CancellationToken) {
     let collect = async {
@@ -143,7 +152,7 @@ mod tests {
     use trued_model::Millis;
 
     fn goal() -> Goal {
-        let text = "-- goal: g\n-- summary: G.\n-- subject: key\n\
+        let text = "-- summary: G.\n\
                     -- triggers: replica-stale, repair-finished\nSELECT 'a' AS key;\n";
         Goal::parse(Path::new("g.sql"), text, SqlEngine::Sqlite).unwrap()
     }

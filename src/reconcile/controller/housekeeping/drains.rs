@@ -3,12 +3,15 @@
 //! Goals and repairs move and remove the replicas; this loop calls no agent. It counts rows so that
 //! a stalled drain is detected. It deletes rows for disks that will never return, in bounded
 //! batches and only while enough healthy replicas exist elsewhere.
+//!
+//! The same poll updates the usage of owners, which is also counted every second by one controller.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
-use trued_db::drains;
+use trued_db::{drains, owners};
+use trued_model::goal::GoalEvent;
 use trued_model::humanize::format_count;
 use trued_model::id::RepositoryId;
 use trued_runtime::periodic::Ticker;
@@ -34,7 +37,7 @@ pub(crate) async fn run(shared: Arc<ControllerContext>, stop: CancellationToken)
             Ok(next) => after = next,
             Err(error) => {
                 let error = &error as &dyn std::error::Error;
-                tracing::warn!(error, "failed to update drain progress");
+                tracing::warn!(error, "failed to update drain progress or the usage of owners");
             }
         }
     }
@@ -53,5 +56,8 @@ async fn poll(shared: &ControllerContext, after: RepositoryId) -> trued_db::Resu
         );
     }
     drains::record_progress(&shared.database).await?;
+    if owners::fold_changes(&shared.database).await? {
+        shared.trigger.raise(GoalEvent::UsageChanged);
+    }
     Ok(next.unwrap_or(RepositoryId(0)))
 }

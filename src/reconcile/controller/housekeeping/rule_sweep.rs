@@ -65,8 +65,7 @@ pub(crate) async fn sweep_all(shared: &ControllerContext) -> Result<()> {
 
 async fn is_needed(shared: &ControllerContext) -> Result<bool> {
     let definitions = shared.definitions.current();
-    let has_rules =
-        !definitions.placement_rules().is_empty() || !definitions.invalid_rules.is_empty();
+    let has_rules = !definitions.row_rules().is_empty() || !definitions.invalid_rules.is_empty();
     Ok(has_rules || restrictions::any(&shared.database).await?)
 }
 
@@ -155,7 +154,7 @@ impl Inputs {
             .collect();
         let ids = fileservers.keys().map(|id| id.0).collect();
         Ok(Self {
-            rules: definitions.placement_rules(),
+            rules: definitions.row_rules(),
             invalid_rules: definitions.invalid_rules.clone(),
             labels: labels::of(db, LabelOwner::Fileserver, ids).await?,
             fileservers,

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use tokio::sync::mpsc;
 use trued_db::{Database, candidates, fileservers, repositories};
 use trued_goals::Goal;
-use trued_goals::file::{Budget, GoalKind};
+use trued_goals::file::GoalKind;
 use trued_goals::session::GoalEvaluator;
 use trued_model::ByteSize;
 use trued_model::finding::{Subject, Violation, desired_replicas};
@@ -41,7 +41,7 @@ pub(super) struct Preview {
 
 impl Preview {
     async fn read(evaluator: &GoalEvaluator, goal: &Goal) -> Result<Self, String> {
-        // The rows beyond `max-rows` become findings later, so they count too.
+        // The rows beyond `max_rows` become findings later, so they count too.
         let goal = Goal { max_rows: MAX_COUNTED_ROWS, ..goal.clone() };
         let (sender, mut batches) = mpsc::channel::<Vec<Violation>>(1);
         let keep = async {
@@ -237,6 +237,13 @@ impl Change {
                     }
                 }
             }
+            if let (Some(batch), Some(_), Ok(preview)) = (&goal.batch, &goal.schedule, preview)
+                && preview.rows >= u64::from(batch.size)
+            {
+                report.notes.push(format!(
+                    "goal {name} repairs one batch per evaluation; the plan omits those waits"
+                ));
+            }
             found.extend(subjects.iter().filter_map(Subject::repository));
             if let Some(repair) = world.definitions.repair_of(goal) {
                 let allowance = self.allowance(world.database(), goal, repair, &rows).await?;
@@ -259,7 +266,7 @@ impl Change {
             return Ok(self.is_destructive(repair).then_some(rows.len()));
         }
         let minimum = self.proposed.policy.replication.minimum;
-        let mut is_destructive = goal.budget != Budget::Default;
+        let mut is_destructive = goal.budget.declares_destruction();
         let mut lowered = 0;
         for chunk in rows.chunks(1_000) {
             let desired: BTreeMap<_, _> = chunk

@@ -1,8 +1,8 @@
 //! Checks that a change does not keep standard faults from healing. A healthy fleet gives the goals
 //! that heal nothing to do, so its simulation cannot show that they are broken.
 //!
-//! Placement rules take no part. One that cannot be met shows as blocked findings, and one that
-//! leaves no spare fileserver is the operator's choice.
+//! Placement rules take no part. One that cannot be met shows as blocked findings. Only a strict
+//! one can stop healing, which is its purpose.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -2,9 +2,11 @@
 //! and all others are sampled and weighted separately, so that a small change is not missed.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use trued_db::simulation::spread_repositories;
 use trued_db::{Database, circuit_breakers, drains, repositories};
+use trued_goals::{Goal, SqlEngine};
 use trued_model::finding::Subject;
 use trued_model::id::RepositoryId;
 use trued_model::simulation::Sample;
@@ -13,6 +15,10 @@ use super::change::Change;
 
 /// The weight of a repository that stands only for itself.
 pub(super) const UNIT: u64 = 1_000;
+
+/// Consecutive subjects that are sampled together under a relational rule, because related
+/// repositories tend to be created together.
+const RELATED_RUN: usize = 8;
 
 /// How many repositories each simulated one stands for, in thousandths.
 #[derive(Debug, Clone)]
@@ -74,7 +80,10 @@ pub(super) async fn select(
     }
     let mut affected = subjects.len() as u64 + unseen;
     let stride = subjects.len().div_ceil(usize::try_from(part).unwrap_or(usize::MAX)).max(1);
-    let mut ids: BTreeSet<_> = subjects.into_iter().step_by(stride).collect();
+    let rules = [change.current.relational_rules(), change.proposed.relational_rules()].concat();
+    let run = if rules.is_empty() { 1 } else { RELATED_RUN };
+    let subjects: Vec<_> = subjects.into_iter().collect();
+    let mut ids: BTreeSet<_> = subjects.chunks(run).step_by(stride).flatten().copied().collect();
 
     let fileservers = change.fileservers();
     for id in &fileservers {
@@ -86,8 +95,29 @@ pub(super) async fn select(
         };
     }
     ids.extend(spread_repositories(db, None, part.cast_signed()).await?);
+    add_related(db, &rules, &mut ids).await?;
     let ids = ids.into_iter().collect();
     Ok(Some(Selection { ids, affected: affected.min(repositories), repositories }))
+}
+
+/// Adds the repositories that relational rules compare the sample with: parents, and those that a
+/// rule names.
+async fn add_related(
+    db: &Database,
+    rules: &[Arc<Goal>],
+    ids: &mut BTreeSet<RepositoryId>,
+) -> trued_db::Result<()> {
+    if rules.iter().any(|rule| rule.reads("parent_id")) {
+        for id in ids.clone() {
+            ids.extend(repositories::parent_of(db, id).await?);
+        }
+    }
+    let names: BTreeSet<_> =
+        rules.iter().flat_map(|rule| rule.constants(SqlEngine::Sqlite)).collect();
+    for name in names {
+        ids.extend(repositories::by_name(db, name).await?.map(|repository| repository.id));
+    }
+    Ok(())
 }
 
 impl Selection {

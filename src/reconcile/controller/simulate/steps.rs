@@ -87,7 +87,7 @@ async fn perform(db: &Database, batch: &Batch, attempt: &Attempt) -> trued_db::R
             Ok(Effect::new(Kind::Other))
         }
         (Step::Replicate, _) => step.copy(None).await,
-        (Step::Move, _) => step.copy(attempt.subject.fileserver()).await,
+        (Step::Move, _) => step.copy(attempt.plan.vacated(&attempt.subject)).await,
         (Step::Resync, _) => step.resync().await,
         (Step::Resume, Some(ReplicaState::Creating)) => {
             written(replicas::abandon_copy(db, id, target, attempt.epoch).await?)?;

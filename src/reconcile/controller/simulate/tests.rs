@@ -23,6 +23,8 @@ use crate::ControllerSettings;
 use crate::testing::{CONTROLLER_SEED, ControllerFixture, setup};
 
 mod gate;
+mod relational;
+mod spellings;
 mod zones;
 
 const ON_FS_1: &str = "fileserver = 'fs-1'";
@@ -88,13 +90,13 @@ fn complete(report: SimulationReport) -> SimulationReport {
 }
 
 fn goal(name: &str, header: &str, sql: &str) -> (String, String) {
-    let text = format!("-- goal: {name}\n-- summary: A test.\n{header}\n\n{sql}\n");
+    let text = format!("-- summary: A test.\n{header}\n\n{sql}\n");
     (format!("goals/{name}.sql"), text)
 }
 
 fn rule(name: &str, forbidden: &str) -> (String, String) {
     let sql = format!("SELECT repository_id, fileserver_id FROM placements WHERE {forbidden}");
-    goal(name, "-- kind: placement\n-- subject: replica\n-- repair: relocate", &sql)
+    goal(name, "-- kind: placement\n-- repair: relocate", &sql)
 }
 
 fn factor(name: &str, factor: u32) -> (String, String) {
@@ -102,7 +104,7 @@ fn factor(name: &str, factor: u32) -> (String, String) {
         "SELECT id AS repository_id, {factor} AS desired_replicas FROM repositories \
          WHERE replication_factor <> {factor} AND removed_at IS NULL"
     );
-    goal(name, "-- subject: repository\n-- repair: set-replication", &sql)
+    goal(name, "-- repair: set-replication", &sql)
 }
 
 fn names(names: &[&str]) -> Vec<String> {
@@ -207,7 +209,7 @@ async fn removed_repositories_are_listed_as_deleted() {
     let fleet = fleet(3, 2).await;
     let expiry = goal(
         "expiry",
-        "-- subject: repository\n-- repair: remove-repository",
+        "-- repair: remove-repository",
         "SELECT id AS repository_id FROM repositories WHERE name = 'r00' AND removed_at IS NULL",
     );
     let report = fleet.plan(&[expiry]).await;
@@ -220,7 +222,7 @@ async fn removed_repositories_are_listed_as_deleted() {
 #[tokio::test]
 async fn notifications_are_counted_if_a_webhook_matches_and_otherwise_blocked() {
     let fleet = fleet(3, 2).await;
-    let header = "-- subject: repository\n-- repair: notify";
+    let header = "-- repair: notify";
     let goals = [goal("sizes", header, "SELECT id AS repository_id FROM repositories")];
     let unheard = fleet.plan(&goals).await;
     let [blocked] = unheard.blocked.as_slice() else { panic!("{unheard:#?}") };
@@ -256,7 +258,7 @@ async fn findings_beyond_the_budget_are_blocked() {
     // The goal finds nothing until the rule has moved replicas, so no subject is confirmed.
     let lowering = goal(
         "two-on-4",
-        "-- subject: repository\n-- repair: set-replication\n-- budget: 1",
+        "-- repair: set-replication\n-- budget: 1",
         "SELECT id AS repository_id, 2 AS desired_replicas FROM repositories \
          WHERE replication_factor > 2 \
          AND id IN (SELECT repository_id FROM replicas WHERE fileserver_id = 4 AND state = 'live')",

@@ -285,9 +285,7 @@ impl World {
                 continue;
             }
             match &finding.deferral {
-                Some(
-                    Deferral::AwaitingConfirmation { .. } | Deferral::CoolingDown { until: None },
-                ) => {
+                Some(Deferral::CoolingDown { until: None }) => {
                     unconfirmed.insert(finding.goal);
                 }
                 Some(Deferral::CoolingDown { .. }) => {}
@@ -318,7 +316,12 @@ impl World {
         let candidates = CandidateRefresher::new(Arc::clone(&self.context));
         for name in names {
             let Some(goal) = self.definitions.goals.get(&name) else { continue };
-            let request = EvaluationRequest { goal, period: Duration::from_mins(1), before: None };
+            let request = EvaluationRequest {
+                goal,
+                period: Duration::from_mins(1),
+                grace: Duration::ZERO,
+                before: None,
+            };
             let result = Box::pin(one_goal::evaluate(&self.context, &candidates, request)).await;
             if !matches!(result, EvaluationResult::Completed) {
                 let status = goals::state(self.database(), &name).await?;

@@ -9,13 +9,12 @@ use trued_testkit::on_each_engine;
 
 /// A goal whose violations are outside the candidate set.
 const OUT_OF_SCOPE_GOAL: &str = "\
--- goal: four-replicas
 -- summary: Every repository has four replicas.
--- subject: repository
 -- schedule: * * * * * *
--- scope: candidates
 
-SELECT repository_id FROM repository_redundancy WHERE countable_count < 4
+SELECT repository_id
+  FROM candidate_redundancy
+ WHERE countable_count < 4
 ";
 
 on_each_engine! {
@@ -39,10 +38,8 @@ on_each_engine! {
 
     async fn corrects_counter_and_finds_hidden_violation(scratch) {
         let mut fixture = setup(scratch, 4).await;
-        let hidden = MISSING_REPLICAS_GOAL
-            .replace("-- breaker: none", "-- breaker: none\n-- scope: candidates");
-        let hidden = hidden
-            .replace("p.removed_at IS NULL", "p.id IN (SELECT repository_id FROM candidates)");
+        let is_candidate = "p.id IN (SELECT repository_id FROM candidate_redundancy)";
+        let hidden = MISSING_REPLICAS_GOAL.replace("p.removed_at IS NULL", is_candidate);
         fixture.write_goal("copies-suffice", &hidden);
         fixture.repository("a/b", 3, 2).await;
         fixture.execute("UPDATE repositories SET replica_count = 3, rack_count = 3").await;

@@ -15,9 +15,7 @@ program = "remove-repository"
 
 /// Meant to say `LIKE`.
 const MISTAKEN_GOAL: &str = "\
--- goal: tidy
 -- summary: Temporary repositories are removed.
--- subject: repository
 -- repair: discard
 -- schedule: * * * * * *
 -- breaker: none
@@ -26,9 +24,7 @@ SELECT id AS repository_id FROM repositories WHERE name NOT LIKE 'tmp/%'
 ";
 
 const LOWERING_GOAL: &str = "\
--- goal: tidy
 -- summary: Two replicas suffice.
--- subject: repository
 -- repair: set-replication
 -- schedule: * * * * * *
 -- budget: 1

@@ -20,9 +20,7 @@ const YEAR: Duration = Duration::from_hours(365 * 24);
 const LEASE: Duration = Duration::from_mins(1);
 
 const OUT_OF_SYNC_GOAL: &str = "\
--- goal: copies-match
 -- summary: Every copy is in sync.
--- subject: replica
 -- repair: resync
 -- schedule: * * * * * *
 -- breaker: none
@@ -33,7 +31,7 @@ SELECT r.repository_id, r.fileserver_id FROM replicas r WHERE NOT r.in_sync
 /// Builds a goal that returns the open findings of the synthetic backlog.
 fn backlog_goal(open: i64) -> String {
     format!(
-        "-- goal: copies-suffice\n-- summary: Nothing is open.\n-- subject: repository\n\
+        "-- summary: Nothing is open.\n\
          -- repair: re-replicate\n-- breaker: none\n\n\
          WITH RECURSIVE n (i) AS (SELECT CAST(1 AS BIGINT) UNION ALL SELECT i + 1 FROM n \
          WHERE i < {open})\nSELECT i AS repository_id, CAST(200 + i % 5 AS INTEGER) AS priority \

@@ -13,9 +13,7 @@ use trued_model::goal::GoalState;
 use trued_testkit::on_each_engine;
 
 const MATCH_ALL_GOAL: &str = "\
--- goal: everything-is-wrong
 -- summary: Somebody meant something else.
--- subject: repository
 -- repair: re-replicate
 -- schedule: * * * * * *
 -- lint: ignore no-condition the circuit breaker must still apply
@@ -25,9 +23,7 @@ SELECT p.id AS repository_id FROM repositories p WHERE true
 
 /// Counts replicas on countable fileservers, like the built-in goal.
 const COUNTABLE_REPLICAS_GOAL: &str = "\
--- goal: copies-count
 -- summary: Every repository has copies that count.
--- subject: repository
 -- repair: re-replicate
 -- schedule: * * * * * *
 -- breaker: none
@@ -40,9 +36,7 @@ SELECT p.id AS repository_id
 
 /// Returns far more findings than one round considers.
 const FLOOD_GOAL: &str = "\
--- goal: copies-abound
 -- summary: Very many repositories have too few copies.
--- subject: repository
 -- repair: re-replicate
 -- schedule: * * * * * *
 -- breaker: none
@@ -52,9 +46,7 @@ SELECT i AS repository_id, 600 AS priority FROM n WHERE i > 2
 ";
 
 const LOW_PRIORITY_GOAL: &str = "\
--- goal: pushes-end
 -- summary: No push is left open.
--- subject: repository
 -- repair: recover-push
 -- schedule: * * * * * *
 -- breaker: none
@@ -63,9 +55,7 @@ SELECT p.id AS repository_id, 10 AS priority FROM repositories p WHERE p.name = 
 ";
 
 const EXCESS_GOAL: &str = "\
--- goal: copies-excess
 -- summary: No repository has a copy on the fourth fileserver.
--- subject: replica
 -- repair: trim
 -- schedule: * * * * * *
 -- breaker: none
@@ -74,9 +64,7 @@ SELECT r.repository_id, r.fileserver_id FROM replicas r WHERE r.fileserver_id = 
 ";
 
 const MAINTENANCE_GOAL: &str = "\
--- goal: copies-verified
 -- summary: The copies of one repository were looked at.
--- subject: replica
 -- repair: verify
 -- schedule: * * * * * *
 -- breaker: none
@@ -96,9 +84,7 @@ const INSERT_MOVES: &str = r"
 
 /// Returns a new subject before it hangs.
 const HANGING_GOAL: &str = "\
--- goal: never-ends
 -- summary: It never ends once there is a repository.
--- subject: key
 -- schedule: * * * * * *
 -- timeout: 2s
 
@@ -181,8 +167,7 @@ on_each_engine! {
     async fn hung_goal_does_not_affect_others(scratch) {
         let mut fixture = setup(scratch, 1).await;
         for number in 1..20 {
-            let name = format!("goal-{number}");
-            fixture.write_goal(&name, &ALWAYS_MET_GOAL.replace("nothing-is-wrong", &name));
+            fixture.write_goal(&format!("goal-{number}"), ALWAYS_MET_GOAL);
         }
         // The goal has a finding before it starts to hang.
         fixture.write_goal("never-ends", HANGING_GOAL);
@@ -359,9 +344,10 @@ on_each_engine! {
               DO ALSO INSERT INTO released VALUES (old.name)",
         );
         fixture.execute(record_releases).await;
+        fixture.max_rows = Some(100);
         let once = FLOOD_GOAL
             .replace("* * * * * *", "0 0 0 29 2 *")
-            .replace("breaker: none", "breaker: 1\n-- max-rows: 100\n-- timeout: 80s");
+            .replace("breaker: none", "breaker: 1\n-- timeout: 80s");
         fixture.write_goal("copies-abound", &once.replace("i < 1000", "i < 50100"));
         let stop = fixture.run(fast_settings()).await;
         let floods = "SELECT count(*) FROM released WHERE name = 'flood:copies-abound'";

@@ -7,9 +7,7 @@ use trued_model::goal::Severity;
 use trued_testkit::on_each_engine;
 
 const GOAL: &str = "\
--- goal: team-sizes
 -- summary: A test.
--- subject: repository
 -- repair: notify
 -- schedule: * * * * * *
 

@@ -8,8 +8,8 @@ use trued_testkit::on_each_engine;
 /// Writes the goal `archive-on-hdd`, which forbids the archived placements that match a condition.
 fn write_rule(fixture: &ControllerFixture, condition: &str) {
     let text = format!(
-        "-- goal: archive-on-hdd\n-- summary: Archives are on hard disks.\n-- kind: placement\n\
-         -- subject: replica\n-- repair: relocate\n-- schedule: * * * * * *\n-- breaker: none\n\n\
+        "-- summary: Archives are on hard disks.\n-- kind: placement\n\
+         -- schedule: * * * * * *\n-- breaker: none\n\n\
          SELECT repository_id, fileserver_id FROM placements\n \
          WHERE repository LIKE 'archive/%' AND {condition}\n"
     );
@@ -100,6 +100,26 @@ on_each_engine! {
         assert_eq!(open.len(), 2, "the evacuation replaces the third replica");
         assert!(open.iter().all(|finding| finding.tries == 0));
         assert!(attempts::live(fixture.db()).await.unwrap().is_empty());
+        stop.cancel();
+    }
+
+    async fn failing_relational_rule_defers_moves_but_not_missing_replicas(scratch) {
+        let mut fixture = setup(scratch, 4).await;
+        let misplaced = fixture.repository("archive/misplaced", 3, 3).await;
+        let incomplete = fixture.repository("archive/incomplete", 4, 3).await;
+        // Overflows as soon as a step adds a replica on the fourth fileserver.
+        write_rule(
+            &fixture,
+            r"fileserver_id = 3
+              AND (SELECT abs(-9223372036854775807 - max(fileserver_id) / 4)
+                     FROM placements) > 0",
+        );
+        fixture.write_goal("copies-suffice", MISSING_REPLICAS_GOAL);
+        let stop = fixture.run(fast_settings()).await;
+        let reason = "cannot check destinations against goal archive-on-hdd: ";
+        wait_for_reason(&fixture, misplaced, reason).await;
+        assert_eq!(attempt_on(&fixture, incomplete).await, ("re-replicate".to_owned(), 4));
+        assert_eq!(fixture.query_i64("SELECT count(*) FROM restriction_verdicts").await, 0);
         stop.cancel();
     }
 

@@ -9,7 +9,7 @@ use trued_testkit::on_each_engine;
 
 fn write_goal(fixture: &ControllerFixture, name: &str, factor: u32) {
     let text = format!(
-        "-- goal: {name}\n-- summary: The factor is right.\n-- subject: repository\n\
+        "-- summary: The factor is right.\n\
          -- repair: set-replication\n-- schedule: * * * * * *\n--\n\
          SELECT id AS repository_id, {factor} AS desired_replicas FROM repositories\n\
          WHERE replication_factor <> {factor} AND removed_at IS NULL\n"
@@ -34,11 +34,8 @@ async fn work(fixture: &ControllerFixture) {
 }
 
 const AVOID_FOURTH_RULE: &str = "\
--- goal: avoid-fourth
 -- summary: No replica is on fs-4.
 -- kind: placement
--- subject: replica
--- repair: relocate
 --
 SELECT repository_id, fileserver_id FROM placements WHERE fileserver = 'fs-4'
 ";

@@ -8,7 +8,7 @@ use trued_testkit::on_each_engine;
 
 fn goal_with_window(window: &str) -> String {
     format!(
-        "-- goal: nightly\n-- summary: Repositories have three replicas.\n-- subject: repository\n\
+        "-- summary: Repositories have three replicas.\n\
          -- repair: re-replicate\n-- schedule: * * * * * *\n-- window: {window}\n--\n\
          SELECT id AS repository_id FROM repositories WHERE replica_count < 3\n"
     )

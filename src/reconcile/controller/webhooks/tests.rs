@@ -257,7 +257,6 @@ async fn evaluate(db: &Database, count: i64) {
         lag: Duration::ZERO,
         backoff: Vec::new(),
         stuck_after: 3,
-        required_evaluations: 1,
         breaker: None,
         step: None,
         max_findings: 100,

@@ -24,6 +24,11 @@ impl Budget {
         if text == "none" { Some(Self::Unlimited) } else { parse_integer(text).map(Self::PerDay) }
     }
 
+    /// Whether the header declares that the goal is meant to destroy something later.
+    pub const fn declares_destruction(self) -> bool {
+        matches!(self, Self::PerDay(1..) | Self::Unlimited)
+    }
+
     /// Returns `None` if there is no limit.
     pub const fn per_day(self) -> Option<u64> {
         match self {
@@ -43,7 +48,7 @@ mod tests {
     #[test]
     fn header_sets_the_daily_budget() {
         let per_day = |header: &str| {
-            let text = format!("-- goal: x\n-- summary: X.\n-- subject: key\n{header}SELECT 1;");
+            let text = format!("-- summary: X.\n{header}SELECT 1;");
             let goal = Goal::parse(Path::new("x.sql"), &text, SqlEngine::Sqlite);
             goal.map(|goal| goal.budget.per_day())
         };

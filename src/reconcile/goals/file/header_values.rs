@@ -2,20 +2,16 @@
 //! lists what is allowed.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::str::FromStr;
 use std::time::Duration;
 
 use trued_model::goal::GoalEvent;
 use trued_model::window::{self, Window};
 
-use super::{BUILTIN_PARAMS, COUNTERS, Population, SUBJECT_PARAMS, is_valid_name, stem};
+use super::BUILTIN_PARAMS;
 use crate::diagnostic::{Diagnostic, did_you_mean};
-use crate::header::HeaderLine;
-use crate::sql::{self, GoalQuery};
-use crate::sqlstate::PARAMETER;
+use crate::header::{self, HeaderLine};
 use crate::value::{self, ParamValue};
-use crate::{SqlEngine, header};
 
 /// Accepts digit separators, and only values that fit a `BIGINT`.
 pub(super) fn parse_integer(text: &str) -> Option<u64> {
@@ -35,45 +31,6 @@ impl<'a> HeaderValues<'a> {
 
     pub(super) fn find(&self, key: &str) -> Option<&'a HeaderLine<'a>> {
         self.lines.iter().find(|line| line.key == key)
-    }
-
-    pub(super) fn required(&self, key: &str) -> Result<&'a HeaderLine<'a>, Diagnostic> {
-        let expected = match key {
-            "goal" => "the name of its file",
-            "summary" => "a sentence that is true when the goal is met",
-            _ => "repository, replica, fileserver or key",
-        };
-        let line = self.find(key).ok_or_else(|| {
-            // The error applies to the whole header, so report it at the start.
-            let offset = self.lines.first().map_or(0, |line| line.key_offset);
-            Diagnostic::new(
-                offset,
-                format!("the header has no {key}: add a line `-- {key}: …`, with {expected}"),
-            )
-        })?;
-        if line.value.is_empty() {
-            return Err(Diagnostic::new(
-                line.value_offset,
-                format!("key {key} has no value: write {expected}"),
-            ));
-        }
-        Ok(line)
-    }
-
-    pub(super) fn name(&self, path: &Path) -> Result<String, Diagnostic> {
-        let line = self.required("goal")?;
-        let name = line.value;
-        if !is_valid_name(name) {
-            let message =
-                format!("invalid goal name \"{name}\": use lower case letters, digits and -");
-            return Err(Diagnostic::new(line.value_offset, message));
-        }
-        if stem(path).map(|(stem, _)| stem) != Some(name) {
-            let message =
-                format!("goal \"{name}\" must have the name of its file: rename one of them");
-            return Err(Diagnostic::new(line.value_offset, message));
-        }
-        Ok(name.to_owned())
     }
 
     pub(super) fn one_of(
@@ -101,16 +58,6 @@ impl<'a> HeaderValues<'a> {
     ) -> Result<Option<T>, Diagnostic> {
         let words: Vec<_> = all.iter().map(|variant| as_str(*variant)).collect();
         Ok(self.one_of(key, &words)?.and_then(|word| word.parse().ok()))
-    }
-
-    pub(super) fn required_word<T: FromStr + Copy>(
-        &self,
-        key: &str,
-        all: &[T],
-        as_str: fn(T) -> &'static str,
-    ) -> Result<T, Diagnostic> {
-        let line = self.required(key)?;
-        self.word(key, all, as_str)?.ok_or_else(|| invalid_value(line, "a valid value", ""))
     }
 
     /// Parses a number or a duration, and rejects zero.
@@ -143,13 +90,6 @@ impl<'a> HeaderValues<'a> {
         read.map_err(|error| Diagnostic::new(error.offset, error.message + &hint))
     }
 
-    pub(super) fn min_consecutive(&self) -> Result<u32, Diagnostic> {
-        let Some(line) = self.find("for") else { return Ok(1) };
-        let number = self.positive("for", "an integer number of evaluations", parse_integer)?;
-        u32::try_from(number.unwrap_or(1))
-            .map_err(|_| invalid_value(line, "within the supported range", ""))
-    }
-
     pub(super) fn schedule(&self) -> Result<Option<cron::Schedule>, Diagnostic> {
         let Some(line) = self.find("schedule") else { return Ok(None) };
         let expected = "cron with seconds, UTC, such as `0 */2 * * * *`";
@@ -164,7 +104,9 @@ impl<'a> HeaderValues<'a> {
     }
 
     pub(super) fn triggers(&self) -> Result<Vec<GoalEvent>, Diagnostic> {
-        let Some(line) = self.find("triggers") else { return Ok(Vec::new()) };
+        let Some(line) = self.find("triggers").filter(|line| line.value != "none") else {
+            return Ok(Vec::new());
+        };
         let events: Vec<_> = GoalEvent::ALL.iter().map(|event| event.as_str()).collect();
         let parse = |value: &str| {
             value.parse().map_err(|_| {
@@ -190,10 +132,7 @@ impl<'a> HeaderValues<'a> {
                 return Err(invalid_value(line, expected, ""));
             }
 
-            let is_reserved = BUILTIN_PARAMS.contains(&name)
-                || SUBJECT_PARAMS.contains(&name)
-                || params.contains_key(name);
-            if is_reserved {
+            if BUILTIN_PARAMS.contains(&name) || params.contains_key(name) {
                 let message = format!(
                     "param {name}: this name is already in use: rename it or remove the line"
                 );
@@ -207,58 +146,6 @@ impl<'a> HeaderValues<'a> {
         }
         Ok(params)
     }
-
-    pub(super) fn population(
-        &self,
-        text: &str,
-        engine: SqlEngine,
-        known: &[String],
-    ) -> Result<Option<Population>, Diagnostic> {
-        let Some(line) = self.find("population") else { return Ok(None) };
-        if let Some(counter) = COUNTERS.iter().find(|counter| **counter == line.value) {
-            return Ok(Some(Population::Counter(counter)));
-        }
-        if !line.value.contains(char::is_whitespace) {
-            let near = did_you_mean(line.value, COUNTERS);
-            return Err(invalid_value(
-                line,
-                &format!("one of {}, or a query on one line", COUNTERS.join(", ")),
-                &near,
-            ));
-        }
-        Ok(Some(Population::Query(parse_query(text, line, engine, known)?)))
-    }
-
-    /// Parses the recheck query. It must use a subject parameter, or it would give the same result
-    /// for every subject.
-    pub(super) fn recheck(
-        &self,
-        text: &str,
-        engine: SqlEngine,
-        known: &[String],
-    ) -> Result<Option<GoalQuery>, Diagnostic> {
-        let Some(line) = self.find("recheck") else { return Ok(None) };
-        let query = parse_query(text, line, engine, known)?;
-        if query.names.iter().any(|name| SUBJECT_PARAMS.contains(&name.as_str())) {
-            return Ok(Some(query));
-        }
-        let names = SUBJECT_PARAMS.map(|name| format!(":{name}")).join(", ");
-        let message = "recheck: the query does not use a subject parameter";
-        let hint = format!("compare with one of {names}");
-        Err(Diagnostic::with_code(line.value_offset, message, PARAMETER, &hint))
-    }
-}
-
-/// Parses the query on a header line. `text` is the whole file, so that errors have its offsets.
-fn parse_query(
-    text: &str,
-    line: &HeaderLine<'_>,
-    engine: SqlEngine,
-    known: &[String],
-) -> Result<GoalQuery, Diagnostic> {
-    let through_line = text.get(..line.value_offset + line.value.len()).unwrap_or(text);
-    sql::parse_query(through_line, line.value_offset, engine, known)
-        .map_err(|error| error.for_key(line.key))
 }
 
 fn invalid_value(line: &HeaderLine<'_>, allowed: &str, hint: &str) -> Diagnostic {

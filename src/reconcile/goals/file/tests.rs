@@ -8,23 +8,21 @@ use super::*;
 use crate::SqlEngine;
 use crate::overrides::apply_override;
 
-const VALID: &str = "-- goal:       replicas-verified
+const VALID: &str = "-- kind:       plain
 -- summary:    Every replica was compared.
--- subject:    replica
+-- requires:   zones
 -- repair:     verify
 -- schedule:   0 */5 * * * *
 -- timeout:    45s
--- max-rows:   1,000
+-- budget:     1,000
 -- mode:       observe
--- for:        3
+-- triggers:   push-burst
 -- breaker:    50 10%
--- population: replicas
--- recheck:    SELECT 1 FROM replicas WHERE repository_id = :repository_id \
-AND verified_at < :now - :age
+-- window:     01:00-05:00 UTC
+-- batch:      9 order by repository_id
 -- param:      age = 7d
 -- param:      share = 20%
 -- severity:   high
--- scope:      candidates
 -- class:      last-replicas
 --
 -- Prose: with a colon, and goals: too.
@@ -53,36 +51,31 @@ fn parses_every_key() {
     assert_eq!(goal.repair.as_deref(), Some("verify"));
     assert!(goal.schedule.is_some());
     assert_eq!(goal.timeout, Duration::from_secs(45));
-    assert_eq!(goal.max_rows, 1_000);
-    assert_eq!(goal.min_consecutive, 3);
+    assert_eq!(goal.requires, Some("zones"));
     assert_eq!(goal.mode, GoalMode::Observe);
     assert_eq!(goal.severity, Severity::High);
     assert_eq!(goal.circuit_breaker, BreakerSetting::Above { count: Some(50), share: Some(0.1) });
-    assert_eq!(goal.population, Some(Population::Counter("replicas")));
     assert_eq!(goal.params["age"], ParamValue::Integer(604_800_000));
     assert_eq!(goal.params["share"], ParamValue::Fraction(0.2));
-    assert!(goal.candidates_only && goal.last_replicas);
-    assert_eq!(goal.recheck.unwrap().names, ["repository_id", "now", "age"]);
+    assert!(goal.last_replicas);
     assert_eq!(goal.query.names, ["now", "age"]);
     assert!(goal.sql.starts_with("-- Prose"));
 }
 
 #[test]
 fn applies_documented_defaults() {
-    let text = "-- goal: a\n-- summary: A.\n-- subject: key\n\nSELECT 'x' AS key;";
+    let text = "SELECT 'x' AS key;";
     let goal = parse_named("a.sql", text).unwrap();
     assert_eq!(goal.repair, None);
     assert_eq!(goal.schedule, None);
-    assert_eq!(goal.timeout, Duration::from_secs(30));
+    assert_eq!(goal.timeout, Duration::from_mins(10));
     assert_eq!(goal.max_rows, 500_000);
     assert_eq!(goal.mode, GoalMode::Repair);
-    assert_eq!(goal.min_consecutive, 1);
     assert_eq!(goal.circuit_breaker, BreakerSetting::Never);
-    assert_eq!(goal.population, None);
     assert_eq!(goal.severity, Severity::Normal);
     assert!(!goal.candidates_only);
     assert!(!goal.last_replicas);
-    let repaired = text.replace("key\n\n", "key\n-- repair: verify\n\n");
+    let repaired = format!("-- repair: verify\n{text}");
     assert_eq!(parse_named("a.sql", &repaired).unwrap().circuit_breaker, BreakerSetting::DEFAULT);
 }
 
@@ -94,7 +87,6 @@ const MISTAKES: &[(&str, &str, &str)] = &[
         "-- description:",
         ":2:4: unknown key \"description\"; did you mean \"summary\"?",
     ),
-    ("-- goal:", "-- name:", ":1:4: unknown key \"name\"; did you mean \"goal\"?"),
     ("-- schedule:", "-- cron:", ":5:4: unknown key \"cron\"; did you mean \"schedule\"?"),
     (
         "-- param:      age = 7d",
@@ -108,38 +100,23 @@ const MISTAKES: &[(&str, &str, &str)] = &[
         "observ",
         ":8:16: key mode: \"observ\" is not one of repair, observe; did you mean \"observe\"?",
     ),
-    (
-        "replica\n",
-        "replicas\n",
-        ":3:16: key subject: \"replicas\" is not one of repository, replica, fileserver, key",
-    ),
     ("0 */5 * * * *", "0 0 3 * * 1", "; weekdays must be names, SUN to SAT"),
     ("0 */5 * * * *", "*/5 * * * *", "; the fields are second (0-59), minute"),
     ("-- severity:   high", "-- mode: repair", "duplicate key mode"),
-    (
-        "-- summary:    Every replica was compared.\n",
-        "",
-        "the header has no summary: add a line `-- summary: …`",
-    ),
-    (
-        "-- goal:       replicas-verified\n",
-        "",
-        ":1:4: the header has no goal: add a line `-- goal: …`, with the name of its file",
-    ),
     ("-- timeout:    45s", "-- timeout 45s", ":6:4: a header line is `-- key: value`"),
     (
         "--\n-- Prose",
-        "--\n-- scope: all\n-- Prose",
-        "key scope appears after the end of the header",
+        "--\n-- budget: 5\n-- Prose",
+        "key budget appears after the end of the header",
     ),
     (
         "--\n-- Prose",
-        "--\n-- scope: all\n-- Prose",
-        "; the header ends at the empty `--` on line 18",
+        "--\n-- budget: 5\n-- Prose",
+        "; the header ends at the empty `--` on line 17",
     ),
     ("-- mode:", "\n-- mode:", "; the header ends at empty line 8: remove that line"),
-    ("-- goal: ", "goal: ", ":1:1: this line is missing `--`: write `-- goal:"),
-    ("-- goal: ", "# goal: ", ":1:1: comments begin with `--`, not #: write `-- goal: "),
+    ("-- kind: ", "kind: ", ":1:1: this line is missing `--`: write `-- kind:"),
+    ("-- kind: ", "# kind: ", ":1:1: comments begin with `--`, not #: write `-- kind: "),
     ("-- mode:  ", "# mode:  ", ":8:1: comments begin with `--`, not #: write `-- mode: "),
     ("-- mode:  ", "mode:  ", ":8:1: this line is missing `--`: write `-- mode:"),
     (
@@ -148,40 +125,16 @@ const MISTAKES: &[(&str, &str, &str)] = &[
         "key severity appears after the end of the header",
     ),
     ("0 */5 * * * *", "0 15 25 * * *", "hour (0-23)"),
-    ("replicas-verified", "Replicas_Verified", ":1:16: invalid goal name \"Replicas_Verified\""),
-    ("replicas-verified", "replicas-verifed", "must have the name of its file"),
     ("50 10%", "lots", "is not a count, a percentage such as 20%, both, or none"),
-    ("population: replicas", "population: replica", "did you mean \"replicas\"?"),
     (
-        "-- subject:    replica\n",
-        "-- subject:\n",
-        "key subject has no value: write repository, replica, fileserver or key",
+        "-- kind: ",
+        "-- Every replica\n-- kind: ",
+        ":2:4: key kind would be ignored: the file must begin with its header",
     ),
     (
-        "recheck:    SELECT",
-        "recheck:    DELETE",
-        ":12:16: recheck: a goal must be one read-only SELECT",
-    ),
-    (
-        "verified_at < :now - :age\n",
-        "verified_at < :now - :aeg\n",
-        ":12:101: recheck: unknown parameter :aeg (42P02); did you mean :age?",
-    ),
-    (
-        "WHERE repository_id = :repository_id \
-AND verified_at < :now - :age",
-        "WHERE verified_at < :now - :age",
-        ":12:16: recheck: the query does not use a subject parameter (42P02); compare with one of",
-    ),
-    (
-        "-- goal: ",
-        "-- Every replica\n-- goal: ",
-        ":1:4: the file must begin with its header, `-- goal: NAME`",
-    ),
-    (
-        "-- goal: ",
-        "Every replica\n-- goal: ",
-        ":1:1: this line is not a comment: the file must begin with its header",
+        "-- kind: ",
+        "Every replica\n-- kind: ",
+        ":2:4: key kind would be ignored: the file must begin with its header",
     ),
     (
         "-- param:      age",
@@ -193,7 +146,7 @@ AND verified_at < :now - :age",
         "lint: ignore x y\n-- mode:  ",
         ":8:1: this line is missing `--`: write `-- lint: ignore x y`",
     ),
-    ("candidates", "candidate", "did you mean \"candidates\"?"),
+    ("zones", "zone", "did you mean \"zones\"?"),
 ];
 
 #[test]
@@ -296,8 +249,8 @@ proptest! {
 
 #[test]
 fn summary_shows_effective_values() {
-    let text = "-- goal: x\n-- summary: Of :size, :size or :age; 3:4, a:size and :other stay.\n\
-         -- subject: key\n-- param: size = 1GiB\n-- param: age = 7d\n--\nSELECT 'a' AS key \
+    let text = "-- summary: Of :size, :size or :age; 3:4, a:size and :other stay.\n\
+         -- param: size = 1GiB\n-- param: age = 7d\n--\nSELECT 'a' AS key \
          WHERE :size > :age;\n";
     let mut goal = Goal::parse(Path::new("x.sql"), text, SqlEngine::Sqlite).unwrap();
     assert_eq!(goal.rendered_summary(), "Of 1 GiB, 1 GiB or 7 days; 3:4, a:size and :other stay.");
@@ -312,36 +265,34 @@ fn summary_shows_effective_values() {
 #[test]
 fn contradictory_header_keys_are_rejected() {
     for (header, expected) in [
-        ("subject: repository\n-- kind: balance", "requires `subject: replica`"),
-        ("subject: replica\n-- kind: strict-placement", "requires a repair"),
-        ("subject: replica\n-- kind: placement", "reads the view `placements`"),
-        ("subject: replica\n-- kind: balance\n-- batch: 1 order by a", "not available"),
-        ("subject: key\n-- batch: 1 shared by fileserver_id order by a", "`subject: replica`"),
-        ("subject: key\n-- param: goal = 1", "already in use"),
+        ("kind: strict-placement\n-- repair: none", "requires a repair"),
+        ("kind: placement\n-- requires: zones", "not available"),
+        ("kind: balance\n-- batch: 1 order by a", "not available"),
+        ("kind: storage-limit", "returns owner without an ID or name, or repository_id"),
+        ("param: goal = 1", "already in use"),
     ] {
-        let text = format!("-- goal: x\n-- summary: X.\n-- {header}\nSELECT 1;");
+        let text = format!("-- {header}\nSELECT repository_id, fileserver_id FROM placements;");
         let error = Goal::parse(Path::new("x.sql"), &text, SqlEngine::Sqlite).unwrap_err();
         assert!(error.to_string().contains(expected), "{error}");
     }
 }
 
 #[test]
-fn triggers_and_health_are_parsed_and_checked() {
+fn triggers_and_severity_are_parsed_and_checked() {
     let parse = |header: &str| {
-        let text =
-            format!("-- goal: g\n-- summary: G.\n-- subject: repository\n{header}\nSELECT 1;\n");
+        let text = format!("-- summary: G.\n{header}\nSELECT 1 AS repository_id;\n");
         Goal::parse(Path::new("g.sql"), &text, SqlEngine::Sqlite).map_err(|error| error.to_string())
     };
-    let goal = parse("-- triggers: push-burst , repair-finished\n-- health: LFS_LOST").unwrap();
+    let goal = parse("-- triggers: push-burst , repair-finished\n-- severity: LFS_LOST").unwrap();
     assert_eq!(goal.triggers, [GoalEvent::PushBurst, GoalEvent::RepairFinished]);
-    assert_eq!(goal.health, Some(GoalHealthCode::LfsLost));
+    assert_eq!(goal.severity, Severity::LfsLost);
     for (header, expected) in [
-        ("-- triggers: push-burst, replica-stal", "g.sql:4:26: key triggers: \"replica-stal\""),
+        ("-- triggers: push-burst, replica-stal", "g.sql:2:26: key triggers: \"replica-stal\""),
         ("-- triggers: push", "is not one of replica-stale, replica-added, "),
         ("-- triggers:", "is not one of"),
-        ("-- triggers: push-burst\n-- for: 2", "`for: 2` cannot be combined with `triggers`"),
-        ("-- health: REDIS_DOWN", "is not one of HEADROOM_LOW, LFS_LOST"),
-        ("-- health: HEADROOM_LOW", "requires `subject: fileserver`"),
+        ("-- batch: 1 shared by fileserver_id order by a", "repository_id and fileserver_id"),
+        ("-- severity: REDIS_DOWN", "is not one of routine, low, normal, high, HEADROOM_LOW"),
+        ("-- severity: HEADROOM_LOW", "returns fileserver_id without repository_id"),
     ] {
         let error = parse(header).unwrap_err();
         assert!(error.contains(expected), "{header}: {error}");
@@ -350,8 +301,68 @@ fn triggers_and_health_are_parsed_and_checked() {
 
 #[test]
 fn placement_rule_cannot_depend_on_existing_replicas() {
-    let text = "-- goal: x\n-- summary: X.\n-- subject: replica\n-- kind: placement\n\
+    let text = "-- summary: X.\n-- kind: placement\n\
                 SELECT repository_id, fileserver_id FROM placements NATURAL JOIN replicas;";
     let error = Goal::parse(Path::new("x.sql"), text, SqlEngine::Sqlite).unwrap_err();
     assert!(error.to_string().contains("cannot read tables of replicas"), "{error}");
+}
+
+/// What may precede the query in a file without a header.
+const PREAMBLES: [&str; 7] = [
+    "",
+    "\n",
+    "\u{feff}",
+    "-- big repositories\n",
+    "\u{feff}-- TODO: ask Anna.\n-- see: the wiki\n",
+    "-- https://example.com/ticket\n",
+    "/* A report. */ ",
+];
+
+#[test]
+fn file_without_a_header_can_gain_and_lose_a_value() {
+    for preamble in PREAMBLES {
+        let text = format!("{preamble}SELECT 1;");
+        let original = parse(&text).unwrap();
+        let set = header::with_value(&text, "mode", Some("observe")).unwrap();
+        assert_eq!(parse(&set).unwrap().mode, GoalMode::Observe, "{set}");
+        let unset = parse(&header::with_value(&set, "mode", None).unwrap()).unwrap();
+        assert_eq!((unset.mode, unset.sql), (original.mode, original.sql));
+    }
+}
+
+#[test]
+fn mistyped_key_is_never_read_as_prose() {
+    for line in ["repiar: scrub", "Repair: scrub", "repair scrub", "kind=placement", "fix: scrub"] {
+        assert!(parse(&format!("-- {line}\nSELECT 1;")).is_err(), "{line}");
+    }
+    for preamble in PREAMBLES {
+        for key in ["repair", "repiar", "REPAIR"] {
+            let text = format!("{preamble}\n-- {key}: scrub\nSELECT 1;");
+            assert!(parse(&text).is_err(), "{text}");
+        }
+    }
+}
+
+#[test]
+fn needless_keys_are_rejected_with_a_hint() {
+    for key in "goal subject population reason health scope recheck max-rows for".split(' ') {
+        let error = parse(&format!("-- {key}: x\nSELECT 1;")).unwrap_err();
+        assert!(error.contains("; remove the line: "), "{error}");
+    }
+}
+
+#[test]
+fn file_name_must_be_a_goal_name() {
+    for path in ["Big_Ones.sql", "a.txt", "a.mysql.sql"] {
+        assert!(parse_named(path, "SELECT 1;").unwrap_err().contains("invalid goal name"));
+    }
+}
+
+#[test]
+fn only_values_that_the_file_omits_are_listed_as_derived() {
+    let goal = parse("-- kind: placement\n-- timeout: 5s\nSELECT * FROM placements;").unwrap();
+    let derived = goal.derived_values(None);
+    let values = ["subject", "population", "repair", "breaker"].map(|key| derived[key].as_str());
+    assert_eq!(values, ["replica", "replicas", "relocate", "100, 20%"]);
+    assert!(!derived.contains_key("timeout"));
 }

@@ -11,7 +11,7 @@ use crate::diagnostic::{GoalFileError, did_you_mean, whole_file_error};
 use crate::file::{GoalKind, stem};
 use crate::session::{GoalError, GoalEvaluator};
 use crate::sqlstate::{FILE, HEADER};
-use crate::{Goal, SqlEngine, lint};
+use crate::{Goal, SqlEngine, contract, lint};
 
 /// A definition that passed [`check`].
 #[derive(Debug, Clone)]
@@ -42,6 +42,9 @@ pub async fn check(
 
     let columns = evaluator.checked_columns(&goal).await?;
     repairs::check_required_column(&goal, repairs, &columns)?;
+    if goal.is_strict && goal.reads("repositories") {
+        Box::pin(evaluator.check_known_columns(&goal)).await?;
+    }
     let plan = evaluator.plan(&goal).await?;
     Ok(CheckedGoal { goal, plan })
 }
@@ -76,9 +79,13 @@ pub fn check_repair(goal: &Goal, repairs: &RepairSubjects) -> Result<(), GoalErr
         }
         Some(RepairSignature { subject: Some(subject), .. }) if *subject != goal.subject => {
             reject(format!(
-                "repair {repair} applies to a {subject}, but this goal's subject is a {}{}",
-                goal.subject,
-                repairs::repair_hint(repairs, goal.subject)
+                "repair {repair} applies to a {subject}, so the query must return {}{}",
+                contract::subject_hint(*subject),
+                if goal.names_subject {
+                    repairs::repair_hint(repairs, goal.subject)
+                } else {
+                    "; name the columns with AS, as in `id AS repository_id`".to_owned()
+                }
             ))
         }
         Some(RepairSignature { step: Step::Notify, .. }) if goal.batch.is_some() => {

@@ -35,9 +35,9 @@ pub(super) fn repair_hint(repairs: &RepairSubjects, subject: SubjectKind) -> Str
         .map(|(name, _)| name.as_str());
     let applicable = applicable.collect::<Vec<_>>().join(", ");
     if applicable.is_empty() {
-        "; no repair applies to it: remove the line".to_owned()
+        format!("; no repair applies to the {subject} that it returns")
     } else {
-        format!("; use one of {applicable}, or remove the line")
+        format!("; for the {subject} that it returns, use one of {applicable}")
     }
 }
 
@@ -57,11 +57,11 @@ mod tests {
             .into();
         assert_eq!(
             repair_hint(&repairs, SubjectKind::Repository),
-            "; use one of copy, or remove the line"
+            "; for the repository that it returns, use one of copy"
         );
         assert_eq!(
             repair_hint(&repairs, SubjectKind::Key),
-            "; no repair applies to it: remove the line"
+            "; no repair applies to the key that it returns"
         );
     }
 }

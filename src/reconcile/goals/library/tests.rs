@@ -11,7 +11,7 @@ use crate::file::MAX_FILE_BYTES;
 use crate::session::{GoalError, GoalEvaluator};
 use crate::{Goal, SqlEngine};
 
-const VALID: &str = "-- goal: one\n-- summary: One.\n-- subject: repository\n-- repair: copy\n--\n\
+const VALID: &str = "-- summary: One.\n-- repair: copy\n--\n\
      SELECT id AS repository_id FROM racks WHERE id > 0\n";
 
 struct TestDir {
@@ -61,18 +61,17 @@ async fn invalid_definition_is_refused_with_its_position() {
     let edit = |from: &str, to: &str| VALID.replace(from, to);
     let directive = |line: &str| edit("--\n", &format!("-- lint: {line}\n--\n"));
     let refused = [
-        (edit(" WHERE id > 0", ""), "6:1: the query has no condition: "),
-        (edit("id > 0", "true"), "6:39: the condition is always true: "),
+        (edit(" WHERE id > 0", ""), "4:1: the query has no condition: "),
+        (edit("id > 0", "true"), "4:39: the condition is always true: "),
         (edit(" WHERE id > 0", "").replace("--\n", "-- breaker: none\n--\n"), "no condition"),
-        (edit("id > 0", "id > 0 LIMIT 5"), "6:52: the goal ends in a LIMIT: "),
-        (directive("off"), "5:1: `lint: off` is not of the form"),
-        (directive("ignore large-scam nightly"), "5:1: unknown rule"),
-        (directive("ignore large-scan"), "5:1: `ignore large-scan` gives no reason"),
-        (edit("copy", "cpoy"), "4:4: unknown repair \"cpoy\"; did you mean \"copy\"?"),
+        (edit("id > 0", "id > 0 LIMIT 5"), "4:52: the goal ends in a LIMIT: "),
+        (directive("off"), "3:1: `lint: off` is not of the form"),
+        (directive("ignore large-scam nightly"), "3:1: unknown rule"),
+        (directive("ignore select-star"), "3:1: `ignore select-star` gives no reason"),
+        (edit("copy", "cpoy"), "2:4: unknown repair \"cpoy\"; did you mean \"copy\"?"),
         (edit("copy", "cpoy"), "; without this line, findings are only listed"),
-        (edit("subject: repository", "subject: key"), "applies to a repository, but this goal's"),
-        (edit("goal: one", "goal: two"), "1:10: goal \"two\" must have the name of its file"),
-        (edit("id AS", "ident AS"), "6:8: no such column"),
+        (edit("AS repository_id", "AS key"), "applies to a repository, so the query must return"),
+        (edit("id AS", "ident AS"), "4:8: no such column"),
         ("-".repeat(MAX_FILE_BYTES + 1), "1:1: the file is longer than"),
         (String::new(), "the file is empty (42601); "),
     ];
@@ -96,7 +95,7 @@ async fn set_replication_requires_desired_replicas() {
     let env = env().await;
     let text = VALID.replace("copy", "resize");
     let error = env.check(&text).await.unwrap_err().message;
-    assert!(error.contains("one.sql:4:"), "{error}");
+    assert!(error.contains("one.sql:2:"), "{error}");
     assert!(error.contains("repair resize requires column \"desired_replicas\""), "{error}");
     env.check(&text.replace(" FROM", ", 4 AS desired_replicas FROM")).await.unwrap();
 }
@@ -105,7 +104,7 @@ async fn set_replication_requires_desired_replicas() {
 fn kind_and_repair_must_agree_on_moves() {
     let check = |kind: &str, step| {
         let text = format!(
-            "-- goal: x\n-- summary: X.\n-- subject: replica\n-- kind: {kind}\n-- repair: r\n\
+            "-- summary: X.\n-- kind: {kind}\n-- repair: r\n\
              SELECT repository_id, fileserver_id FROM placements WHERE rack = 'a';"
         );
         let goal = Goal::parse(Path::new("x.sql"), &text, SqlEngine::Sqlite).unwrap();

@@ -1,6 +1,6 @@
 //! The rule `enum-value`: comparisons of an enumerated column with a value that it never has.
 
-use trued_model::published::PUBLISHED;
+use trued_model::published::is_published;
 
 use super::tokens::QueryTokens;
 use crate::diagnostic::{Diagnostic, did_you_mean};
@@ -27,9 +27,19 @@ const ENUM_COLUMNS: [(&str, &str, &[&str]); 14] = [
 ];
 
 /// Enumerated columns of the views for goals. A view may filter out some of its table's values.
-const VIEW_ENUM_COLUMNS: [(&str, &str, &[&str]); 5] = [
+const VIEW_ENUM_COLUMNS: [(&str, &str, &[&str]); 15] = [
+    ("candidate_redundancy", "availability", &["healthy", "degraded", "read-only", "unavailable"]),
+    ("fileserver_status", "disk_state", &["ok", "nearly-full", "full", "failing"]),
+    ("fileserver_status", "health", &["online", "suspect", "offline"]),
+    ("fileserver_status", "intent", &["serve", "quiesce", "evacuate", "retire"]),
+    ("goal_status", "state", &["met", "unmet", "unknown", "off"]),
+    ("impaired_repositories", "availability", &["degraded", "read-only", "unavailable"]),
+    ("open_findings", "state", &["waiting", "ready", "running", "held", "stuck", "notified"]),
+    ("repair_backlog", "state", &["waiting", "ready", "running", "held", "stuck"]),
+    ("repair_history", "outcome", &["succeeded", "failed", "cancelled", "lost", "stale"]),
     ("replica_details", "drift", &["missing", "changed"]),
     ("replica_details", "state", &["creating", "live", "leaving", "removing"]),
+    ("repository_redundancy", "availability", &["healthy", "degraded", "read-only", "unavailable"]),
     ("surplus_replicas", "intent", &["serve", "quiesce", "evacuate", "retire"]),
     ("surplus_replicas", "state", &["live", "leaving", "removing"]),
     ("traffic", "dimension", &["repository", "user", "address", "operation"]),
@@ -92,7 +102,7 @@ impl QueryTokens<'_> {
 
         let mut values = Vec::new();
         for &(table, column_name, words) in ENUM_COLUMNS.iter().chain(&VIEW_ENUM_COLUMNS) {
-            if column_name == name && PUBLISHED.contains(&table) && reads(table) {
+            if column_name == name && is_published(table) && reads(table) {
                 values.push((table, words));
             }
         }
@@ -145,7 +155,7 @@ mod tests {
                 continue;
             };
             let words = words.split(')').next().unwrap().replace('\'', "");
-            if PUBLISHED.contains(&table) {
+            if is_published(table) {
                 found.insert(format!("{table}.{column}: {words}"));
             }
         }

@@ -1,12 +1,11 @@
 //! Implements the lint rules on a goal's header, query tokens and query plan.
 
-use chrono::{DateTime, TimeDelta, Utc};
 use trued_model::goal_check::{QueryPlan, TableScan};
 
 use super::Breach;
 use super::tokens::QueryTokens;
 use crate::diagnostic::{Diagnostic, did_you_mean};
-use crate::file::{COUNTERS, GoalKind, summary_params};
+use crate::file::{GoalKind, summary_params};
 use crate::value::{Unit, humanize};
 use crate::{Goal, SqlEngine, header};
 
@@ -23,7 +22,6 @@ pub(super) fn run_rules(goal: &Goal, engine: SqlEngine, plan: Option<&QueryPlan>
     linter.check_safety();
     if repairs_its_rows(goal) {
         linter.check_recheck(plan);
-        linter.check_population_and_reason();
     }
     linter.add("select-star", linter.tokens.find_select_star());
     linter.check_unused_params();
@@ -31,12 +29,6 @@ pub(super) fn run_rules(goal: &Goal, engine: SqlEngine, plan: Option<&QueryPlan>
     linter.add("enum-value", linter.tokens.invalid_enum_values());
     linter.add("union-distinct", linter.tokens.find_union_distinct());
     linter.add("summary-sentence", check_summary(goal, linter.offset_of("summary:")));
-    if let Some(plan) = plan
-        && !runs_rarely(goal)
-    {
-        linter.check_query_scans(&plan.scans);
-        linter.check_population_scans(&plan.population_scans);
-    }
     linter.breaches
 }
 
@@ -76,7 +68,7 @@ impl<'a> Linter<'a> {
     }
 
     fn check_safety(&mut self) {
-        if repairs_its_rows(self.goal) {
+        if repairs_its_rows(self.goal) || self.goal.kind == GoalKind::StorageLimit {
             self.add("no-condition", self.tokens.without_condition(self.query_start));
         }
         if self.tokens.find_top_level("order").is_none() {
@@ -85,31 +77,16 @@ impl<'a> Linter<'a> {
     }
 
     fn check_recheck(&mut self, plan: Option<&QueryPlan>) {
-        let has_own_recheck = self.goal.recheck.is_some();
-        if !has_own_recheck && let Some(limit) = self.tokens.find_limit() {
+        if let Some(limit) = self.tokens.find_limit() {
             // Fixing the `LIMIT` also fixes the scans that it causes.
             self.add("limit-recheck", [limit]);
             return;
         }
         for scan in plan.iter().flat_map(|plan| &plan.recheck_scans) {
-            let offset = if has_own_recheck {
-                self.offset_of("recheck:")
-            } else {
-                self.tokens.find_word(&scan.table).unwrap_or(self.query_start)
-            };
+            let offset = self.tokens.find_word(&scan.table).unwrap_or(self.query_start);
             let message =
                 format!("the recheck before each repair would scan all of {}", describe_scan(scan));
             self.report("limit-recheck", offset, message);
-        }
-    }
-
-    fn check_population_and_reason(&mut self) {
-        if self.goal.population.is_none() {
-            let message = "the goal has a repair but no population";
-            self.report("no-population", self.offset_of("repair:"), message);
-        }
-        if self.goal.reason.is_none() && !self.goal.reads("reason") {
-            self.report("no-reason", self.query_start, "the query returns no reason");
         }
     }
 
@@ -127,38 +104,7 @@ impl<'a> Linter<'a> {
             self.report("idle-key", offset, format!("the parameter {name} is not used{hint}"));
         }
     }
-
-    fn check_query_scans(&mut self, scans: &[TableScan]) {
-        let goal = self.goal;
-        // The join order with the candidates table depends on its size, and it may be empty here.
-        let joins_candidates = goal.reads("candidates")
-            || (goal.candidates_only && CANDIDATE_VIEWS.iter().any(|view| goal.reads(view)));
-        if joins_candidates {
-            return;
-        }
-        for scan in scans {
-            let offset = self.tokens.find_word(&scan.table).unwrap_or(self.query_start);
-            let message = format!("the query would scan all of {}", describe_scan(scan));
-            self.report("large-scan", offset, message);
-        }
-    }
-
-    fn check_population_scans(&mut self, scans: &[TableScan]) {
-        for scan in scans {
-            let hint = if COUNTERS.contains(&scan.table.as_str()) {
-                format!("; `population: {}` uses a maintained counter", scan.table)
-            } else {
-                String::new()
-            };
-            let message =
-                format!("the population query would scan all of {}{hint}", describe_scan(scan));
-            self.report("large-scan", self.offset_of("population:"), message);
-        }
-    }
 }
-
-/// Views that read only candidates in a goal with `scope: candidates`.
-const CANDIDATE_VIEWS: [&str; 2] = ["repository_redundancy", "surplus_replicas"];
 
 /// Formats a scanned table with its row count, if known.
 fn describe_scan(scan: &TableScan) -> String {
@@ -169,25 +115,14 @@ fn describe_scan(scan: &TableScan) -> String {
     }
 }
 
-/// Whether the goal runs at most hourly on average over a week, so that a slow query is acceptable.
-fn runs_rarely(goal: &Goal) -> bool {
-    let begin = DateTime::UNIX_EPOCH;
-    let week = TimeDelta::weeks(1);
-    let after_a_week = |at: DateTime<Utc>| at - begin > week;
-    let hours = usize::try_from(week.num_hours()).unwrap_or(usize::MAX);
-    goal.schedule
-        .as_ref()
-        .is_some_and(|schedule| schedule.after(&begin).nth(hours).is_none_or(after_a_week))
-}
-
-/// Whether any of the goal's queries uses the parameter `name`.
+/// Whether the goal's query uses the parameter `name`.
 pub(super) fn is_used(goal: &Goal, name: &str) -> bool {
-    goal.queries().any(|query| query.names.iter().any(|used| used == name))
+    goal.query.names.iter().any(|used| used == name)
 }
 
 /// Finds header lines that configure repairs in a goal that has no repair.
 fn unused_repair_keys(goal: &Goal) -> Vec<Diagnostic> {
-    if goal.repair.is_some() {
+    if goal.repair.is_some() || goal.kind == GoalKind::StorageLimit {
         return Vec::new();
     }
 
@@ -195,7 +130,7 @@ fn unused_repair_keys(goal: &Goal) -> Vec<Diagnostic> {
     let configures_repairs = |line: &&header::HeaderLine<'_>| match line.key {
         "mode" => line.value == "repair",
         "breaker" => line.value != "none",
-        "for" | "class" => true,
+        "class" => true,
         _ => false,
     };
     let warning = |line: &header::HeaderLine<'_>| {

@@ -4,9 +4,7 @@ use super::*;
 use std::path::Path;
 use trued_model::goal_check::TableScan;
 
-const HEADER: &str = "-- goal: x\n-- summary: All is well.\n-- subject: repository\n\
-    -- repair: copy\n\
-     -- population: repositories\n";
+const HEADER: &str = "-- summary: All is well.\n-- repair: copy\n";
 const VALID_QUERY: &str =
     "SELECT id AS repository_id, 'r' AS reason FROM repositories WHERE miscounted";
 
@@ -29,7 +27,7 @@ fn ids(extra: &str, sql: &str) -> Vec<String> {
 
 fn full_scan_plan() -> QueryPlan {
     QueryPlan {
-        scans: vec![TableScan { table: "repositories".into(), rows: Some(7) }],
+        recheck_scans: vec![TableScan { table: "repositories".into(), rows: Some(7) }],
         ..QueryPlan::default()
     }
 }
@@ -43,7 +41,7 @@ fn valid_goal_has_no_warnings() {
 fn repairing_every_row_needs_the_directive_that_the_error_names() {
     let all = VALID_QUERY.replace(" WHERE miscounted", "");
     let error = safety_error("", &all).unwrap();
-    assert!(error.starts_with("goals/x.sql:7:1: the query has no condition: "), "{error}");
+    assert!(error.starts_with("goals/x.sql:4:1: the query has no condition: "), "{error}");
     let directive = format!("{}\n", error.split('`').nth(1).unwrap());
     assert_eq!(safety_error(&directive, &all), None);
     assert_eq!(ids(&directive, &all), Vec::<String>::new());
@@ -61,32 +59,13 @@ fn limit_rules_recommend_batch_header() {
 }
 
 #[test]
-fn reason_header_replaces_reason_column() {
-    let sql = VALID_QUERY.replace(", 'r' AS reason", "");
-    assert_eq!(ids("-- reason: miscounted\n", &sql), Vec::<String>::new());
-}
-
-#[test]
-fn balance_goal_needs_no_condition_reason_or_population() {
-    let text = "-- goal: x\n-- summary: X.\n-- kind: balance\n-- subject: replica\n\
+fn balance_goal_needs_no_condition() {
+    let text = "-- summary: X.\n-- kind: balance\n\
         -- repair: rebalance\n--\n\
-        SELECT fileserver_id, utilization > 0.8 AS overfull FROM fileserver_usage\n";
+        SELECT fileserver_id, utilization > 0.8 AS overfull FROM fileserver_status\n";
     let goal = Goal::parse(Path::new("x.sql"), text, SqlEngine::Sqlite).unwrap();
     assert_eq!(check_safety(&goal, SqlEngine::Sqlite), Ok(()));
     assert_eq!(lint(&goal, SqlEngine::Sqlite, None), []);
-}
-
-#[test]
-fn candidate_scope_exempts_only_candidate_views_from_large_scan() {
-    let count = |extra: &str, table: &str| {
-        let sql = format!("SELECT repository_id, 'r' AS reason FROM {table} WHERE bytes > 0");
-        warnings(extra, &sql, Some(&full_scan_plan())).len()
-    };
-    let scope = "-- scope: candidates\n";
-    assert_eq!(count(scope, "repository_redundancy"), 0);
-    assert_eq!(count(scope, "surplus_replicas"), 0);
-    assert_eq!(count("", "repository_redundancy"), 1);
-    assert_eq!(count(scope, "replica_details"), 1);
 }
 
 #[test]
@@ -114,18 +93,13 @@ fn each_example_triggers_only_its_rule() {
         ),
         ("no-condition", String::new(), VALID_QUERY.replace("miscounted", "true")),
         ("no-condition", String::new(), VALID_QUERY.replace("miscounted", "1 = 1")),
-        (
-            "limit-order",
-            "-- recheck: SELECT 1 FROM repositories WHERE id = :subject\n".into(),
-            end("LIMIT 5"),
-        ),
+        ("limit-order", "-- lint: ignore limit-recheck few\n".into(), end("LIMIT 5")),
         ("limit-recheck", String::new(), end("ORDER BY id LIMIT 5")),
         (
             "select-star",
             String::new(),
             VALID_QUERY.replace("SELECT id", "SELECT repositories.*, id"),
         ),
-        ("no-reason", String::new(), VALID_QUERY.replace(", 'r' AS reason", "")),
         ("idle-key", "-- param: age = 7d\n".into(), VALID_QUERY.to_owned()),
         ("enum-value", String::new(), end("AND object_format = 'sha512'")),
         ("union-distinct", String::new(), format!("{VALID_QUERY} UNION {VALID_QUERY}")),
@@ -147,27 +121,15 @@ fn warns_about_repair_keys_without_repair() {
             .map(|entry| entry.message)
             .collect::<Vec<_>>()
     };
-    for setting in ["breaker: 5", "mode: repair", "for: 3", "class: last-replicas"] {
+    for setting in ["breaker: 5", "mode: repair", "class: last-replicas"] {
         let expected =
-            format!("goals/x.sql:5:4: `{setting}` configures repairs, but this goal has none");
+            format!("goals/x.sql:2:4: `{setting}` configures repairs, but this goal has none");
         assert_eq!(messages(&format!("-- {setting}\n")), [expected]);
         assert_eq!(ids(&format!("-- {setting}\n"), VALID_QUERY), Vec::<String>::new());
     }
     for idle in ["breaker: none", "mode: observe"] {
         assert_eq!(messages(&format!("-- {idle}\n")), Vec::<String>::new());
     }
-}
-
-#[test]
-fn population_scan_suggests_counter() {
-    let scan = TableScan { table: "replicas".into(), rows: Some(9) };
-    let plan = QueryPlan { population_scans: vec![scan], ..QueryPlan::default() };
-    let messages = "goals/x.sql:5:4: the population query would scan all of replicas, 9 rows now; \
-         `population: replicas` uses a maintained counter";
-    let warnings = warnings("", VALID_QUERY, Some(&plan));
-    assert_eq!(warnings.len(), 1);
-    assert_eq!(warnings[0].id.as_str(), "large-scan");
-    assert_eq!(warnings[0].message.as_str(), messages);
 }
 
 #[test]
@@ -180,23 +142,16 @@ fn recheck_scan_is_reported_regardless_of_schedule() {
         all.map(|(id, message)| format!("{id} {message}")).collect::<Vec<_>>()
     };
     let whole = "the recheck before each repair would scan all of repositories, 9 rows now";
-    assert_eq!(messages("", VALID_QUERY), [format!("limit-recheck goals/x.sql:7:48: {whole}")]);
+    assert_eq!(messages("", VALID_QUERY), [format!("limit-recheck goals/x.sql:4:48: {whole}")]);
     assert_eq!(
         messages("-- schedule: 0 15 3 * * *\n", VALID_QUERY),
-        [format!("limit-recheck goals/x.sql:8:48: {whole}")]
+        [format!("limit-recheck goals/x.sql:5:48: {whole}")]
     );
-    let own = "-- recheck: SELECT 1 FROM repositories WHERE id + 0 = :subject\n";
-    assert_eq!(messages(own, VALID_QUERY), [format!("limit-recheck goals/x.sql:6:4: {whole}")]);
     let limited = messages("", &format!("{VALID_QUERY} ORDER BY id LIMIT 5"));
     assert!(limited.len() == 1 && limited[0].ends_with("the goal ends in a LIMIT"), "{limited:?}");
     assert_eq!(
         messages("-- lint: ignore limit-recheck few are repaired\n", VALID_QUERY),
         Vec::<String>::new()
-    );
-    let other = "-- lint: ignore large-scan once a day\n";
-    assert!(
-        messages(other, VALID_QUERY).iter().any(|entry| entry.ends_with(whole)),
-        "large-scan covers only evaluations"
     );
     let idle = format!("{}--\n{VALID_QUERY}\n", HEADER.replace("-- repair: copy\n", ""));
     let idle = Goal::parse(Path::new("goals/x.sql"), &idle, SqlEngine::Sqlite).unwrap();
@@ -205,41 +160,6 @@ fn recheck_scan_is_reported_regardless_of_schedule() {
         [],
         "a goal without a repair is never rechecked"
     );
-}
-
-#[test]
-fn large_scan_reports_position_and_rows() {
-    let warnings = warnings("", VALID_QUERY, Some(&full_scan_plan()));
-    assert_eq!(
-        warnings[0].message,
-        "goals/x.sql:7:48: the query would scan all of repositories, 7 rows now"
-    );
-    assert!(
-        warnings[0].fix.ends_with("`-- lint: ignore large-scan REASON`"),
-        "{}",
-        warnings[0].fix
-    );
-}
-
-#[test]
-fn hourly_goal_may_scan_large_tables() {
-    let about = |schedule: &str| ids_with_plan(&format!("-- schedule: {schedule}\n"));
-    for rare in ["0 15 3 * * *", "0 45 * * * *", "0 0,30 3 * * Mon", "0 0 0 1 1 * 2027"] {
-        assert_eq!(about(rare), Vec::<String>::new(), "{rare}");
-    }
-    for often in ["0 */2 * * * *", "0 0,30 * * * *", "* 0 3 * * *"] {
-        assert_eq!(about(often), ["large-scan"], "{often}");
-    }
-    let fix = warnings("", VALID_QUERY, Some(&full_scan_plan())).remove(0).fix;
-    let line = fix.split('`').find(|part| part.starts_with("-- schedule: ")).unwrap();
-    assert_eq!(ids_with_plan(&format!("{line}\n")), Vec::<String>::new(), "{fix}");
-}
-
-fn ids_with_plan(extra: &str) -> Vec<String> {
-    warnings(extra, VALID_QUERY, Some(&full_scan_plan()))
-        .into_iter()
-        .map(|warning| warning.id)
-        .collect()
 }
 
 #[test]
@@ -303,11 +223,11 @@ fn ignore_directives_are_validated() {
         ("-- lint: off\n", "is not of the form `lint: ignore ID reason`"),
     ] {
         let error = safety_error(ignore, &starred).unwrap();
-        assert!(error.starts_with("goals/x.sql:6:1: ") && error.contains(messages), "{error}");
+        assert!(error.starts_with("goals/x.sql:3:1: ") && error.contains(messages), "{error}");
     }
     let unused = warnings("-- lint: ignore select-star because\n", VALID_QUERY, None);
     assert!(unused[0].message.contains("`ignore select-star` is unnecessary"));
-    let scan = "-- lint: ignore large-scan once a day\n";
+    let scan = "-- lint: ignore limit-recheck once a day\n";
     assert!(ids(scan, VALID_QUERY).is_empty(), "the ignore cannot be checked without a plan");
     assert!(warnings(scan, VALID_QUERY, Some(&full_scan_plan())).is_empty());
     assert!(!warnings(scan, VALID_QUERY, Some(&QueryPlan::default())).is_empty());
@@ -339,22 +259,13 @@ fn plan_warnings_match_full_lint() {
     assert_eq!(plain.warnings, warnings("", VALID_QUERY, Some(&full_scan_plan())));
     assert!(plain.ignored.is_empty());
     let PlanWarnings { warnings: warned, ignored } =
-        messages("-- lint: ignore large-scan once a day\n", VALID_QUERY);
+        messages("-- lint: ignore limit-recheck once a day\n", VALID_QUERY);
     assert!(warned.is_empty());
-    assert_eq!(ignored[0].message, "the query would scan all of repositories, 7 rows now");
+    assert_eq!(
+        ignored[0].message,
+        "the recheck before each repair would scan all of repositories, 7 rows now"
+    );
     assert_eq!(ignored[0].reason, "once a day");
-    let goal =
-        format!("{HEADER}-- lint: ignore limit-recheck few are repaired\n--\n{VALID_QUERY}\n");
-    let goal = Goal::parse(Path::new("goals/x.sql"), &goal, SqlEngine::Sqlite).unwrap();
-    let both = QueryPlan { recheck_scans: full_scan_plan().scans, ..full_scan_plan() };
-    let PlanWarnings { warnings: warned, ignored } = lint_plan(&goal, SqlEngine::Sqlite, &both);
-    assert_eq!(warned.len(), 1);
-    assert_eq!(warned[0].id.as_str(), "large-scan");
-    assert_eq!(ignored.len(), 1);
-    assert_eq!(ignored[0].reason.as_str(), "few are repaired");
-    let of_candidates = VALID_QUERY.replace("WHERE", "JOIN candidates ON repository_id = id WHERE");
-    let joined = messages("", &of_candidates);
-    assert!(joined.warnings.is_empty() && joined.ignored.is_empty(), "{joined:?}");
 }
 
 #[test]

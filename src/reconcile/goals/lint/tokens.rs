@@ -1,6 +1,6 @@
 //! Finds patterns in the tokens of a query. An index past the end matches nothing.
 
-use trued_model::published::PUBLISHED;
+use trued_model::published;
 
 use crate::SqlEngine;
 use crate::diagnostic::Diagnostic;
@@ -70,7 +70,7 @@ impl<'a> QueryTokens<'a> {
         if !(self.is(before, "from") || self.is(before, "join") || self.is_symbol(before, ",")) {
             return None;
         }
-        PUBLISHED.iter().copied().find(|table| self.is(index, table))
+        published::names().find(|table| self.is(index, table))
     }
 
     pub(super) fn is(&self, index: usize, word: &str) -> bool {

@@ -12,6 +12,7 @@
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
+use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::Map;
@@ -19,7 +20,7 @@ use trued_model::finding::{PlanHints, Subject, Violation};
 use trued_model::goal::SubjectKind;
 use trued_model::id::{FileserverId, RackId, RepositoryId};
 use trued_model::{ByteSize, Millis, Timestamp};
-use trued_planner::balance::{Disk, MovableReplica, Pool, plan_moves};
+use trued_planner::balance::{Disk, MovableReplica, Pool};
 
 use super::statement::{MAX_FLEET_ROWS, Row, Snapshot, Statement, parse_id_list};
 use super::{GoalError, RowBatcher, placement};
@@ -27,6 +28,9 @@ use crate::Goal;
 use crate::contract::{self, ContractError};
 use crate::sqlstate::VALUE;
 use crate::value::ParamValue::{Integer, Text};
+use screen::MoveScreen;
+
+mod screen;
 
 /// Replicas sampled per overfull disk.
 const SAMPLE_SIZE: usize = 1_000;
@@ -58,7 +62,7 @@ pub async fn evaluate<S: Snapshot>(
     rows: &mut RowBatcher<'_>,
 ) -> Result<bool, S::Error> {
     let goal = rows.goal;
-    let result = snapshot.read(goal, &Statement::scoped(goal, now)?, MAX_FLEET_ROWS).await?;
+    let result = snapshot.read(goal, &Statement::written(goal, now)?, MAX_FLEET_ROWS).await?;
     let mut members = BTreeMap::new();
     for (number, row) in (1..).zip(result.rows()) {
         let member = parse_member(goal, number, row)?;
@@ -139,13 +143,18 @@ async fn next_moves<S: Snapshot>(
     let LoadedPool { pool, repository_ids } = load_pool(snapshot, goal, members).await?;
     let start = sample_start(&repository_ids, now);
     let mut violations = Vec::new();
-    for source in pool.sources() {
+    let (relational_rules, row_rules): (Vec<&Goal>, Vec<&Goal>) =
+        rows.sink.placement_rules.iter().map(Arc::as_ref).partition(|rule| rule.is_relational());
+    let sources = pool.sources();
+    // Half of the evaluation's time is left for everything else.
+    let time_per_source = goal.timeout / 2 / sources.len().max(1) as u32;
+    for source in sources {
         let id = source.disk.id;
         let Some(member) = members.get(&id) else { continue };
         let moved_before = now - member.cooldown;
         let mut replicas = sample(snapshot, goal, id, start, moved_before).await?;
         let ids: Vec<_> = replicas.iter().map(|replica| replica.repository_id).collect();
-        for rule in rows.sink.placement_rules.iter() {
+        for rule in &row_rules {
             let mut forbidden = placement::forbidden(snapshot, rule, &ids, now).await?;
             for replica in &mut replicas {
                 replica
@@ -161,7 +170,8 @@ async fn next_moves<S: Snapshot>(
         );
         // Rounded up, so that the dispatcher accepts every destination that is listed.
         let limit = ((BASIS_POINTS * source.destination_limit) as u32).saturating_add(1);
-        for planned in plan_moves(&pool, &source, replicas) {
+        let screen = MoveScreen { rules: &relational_rules, pool: &pool, source: &source, now };
+        for planned in screen.plan_moves(snapshot, replicas, time_per_source).await? {
             violations.push(Violation {
                 subject: Subject::Replica(planned.repository_id, id),
                 priority: member.priority,
@@ -203,9 +213,8 @@ async fn load_pool<S: Snapshot>(
                  (SELECT max(id) FROM repositories) AS max_id,
                  (SELECT value FROM counters WHERE name = 'repositories') AS repositories,
                  (SELECT value FROM counters WHERE name = 'replicas') AS replicas
-            FROM fileserver_usage u
-            JOIN fileservers f ON f.id = u.fileserver_id
-           WHERE f.counts_for_replication
+            FROM fileserver_status u
+           WHERE u.counts_for_replication
            ORDER BY u.fileserver_id",
         Vec::new(),
     );

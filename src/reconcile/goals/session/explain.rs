@@ -1,12 +1,23 @@
 //! Formats a database error for a goal: the position in the file, the engine's message and the
 //! nearest known name.
 
-use trued_model::published::PUBLISHED;
+use trued_model::published::is_published;
 
 use super::GoalError;
 use crate::Goal;
 use crate::diagnostic::did_you_mean;
 use crate::sql::GoalQuery;
+
+/// Former tables and views, with the ones that replaced them.
+const RETIRED: [(&str, &str); 7] = [
+    ("fileserver_usage", "fileserver_status"),
+    ("goal_backlogs", "goal_status"),
+    ("goal_evaluations", "evaluations"),
+    ("labelled_fileservers", "fileserver_labels"),
+    ("labelled_repositories", "repository_labels"),
+    ("repository_health", "repository_redundancy"),
+    ("traffic_minutes", "traffic"),
+];
 
 /// An error that the database returned for a goal's query.
 pub struct EngineError {
@@ -22,8 +33,8 @@ pub struct EngineError {
 /// A column of a table or view, as the catalog lists it.
 #[derive(sqlx_macros::FromRow)]
 pub struct KnownColumn {
-    table_name: String,
-    column_name: String,
+    pub table_name: String,
+    pub column_name: String,
 }
 
 /// The part of the query that an engine's message names.
@@ -64,9 +75,9 @@ impl<'a> Culprit<'a> {
             .or_else(|| find_word(text, unqualified(name)))
     }
 
-    /// Returns `; did you mean "x"?`, or an empty string if no known name is close.
+    /// Returns a hint such as `; did you mean "x"?`, or an empty string.
     fn suggestion(&self, query: &GoalQuery, known: &[KnownColumn]) -> String {
-        let readable = known.iter().filter(|known| PUBLISHED.contains(&known.table_name.as_str()));
+        let readable = known.iter().filter(|known| is_published(&known.table_name));
         match *self {
             Self::Column(name) => {
                 let in_query =
@@ -74,7 +85,15 @@ impl<'a> Culprit<'a> {
                 did_you_mean(unqualified(name), in_query.map(|known| known.column_name.as_str()))
             }
             Self::Table(name) => {
-                did_you_mean(unqualified(name), readable.map(|known| known.table_name.as_str()))
+                let name = unqualified(name);
+                match RETIRED.iter().find(|(old, _)| old.eq_ignore_ascii_case(name)) {
+                    Some((_, new)) => format!("; use {new} instead"),
+                    None => did_you_mean(name, readable.map(|known| known.table_name.as_str())),
+                }
+            }
+            // Plans run on SQLite, so this also reaches the operators of PostgreSQL.
+            Self::Other(name) if name.eq_ignore_ascii_case("split_part") => {
+                "; for the first segment of a repository's name, use the column owner".to_owned()
             }
             Self::Other(_) => String::new(),
         }
@@ -92,12 +111,8 @@ pub fn is_unknown_name(message: &str) -> bool {
 }
 
 /// Formats the error as `file:line:column: message (SQLSTATE); hint`.
-pub fn goal_error(
-    goal: &Goal,
-    query: &GoalQuery,
-    error: &EngineError,
-    known: &[KnownColumn],
-) -> GoalError {
+pub fn goal_error(goal: &Goal, error: &EngineError, known: &[KnownColumn]) -> GoalError {
+    let query = &goal.query;
     let culprit = Culprit::parse(&error.message);
     let offset = error.offset.unwrap_or_else(|| {
         let in_query = culprit.as_ref().and_then(|culprit| culprit.find(&query.text));
@@ -168,7 +183,7 @@ mod tests {
     use std::path::Path;
 
     fn format_error(query: &str, message: &str, hint: Option<&str>) -> String {
-        let text = format!("-- goal: x\n-- summary: X.\n-- subject: key\n--\n{query}\n");
+        let text = format!("-- summary: X.\n--\n{query}\n");
         let goal = Goal::parse(Path::new("x.sql"), &text, SqlEngine::Sqlite).unwrap();
         let known = [("racks", "id"), ("racks", "name"), ("secrets", "value")];
         let known = known.map(|(table, column)| KnownColumn {
@@ -182,18 +197,18 @@ mod tests {
             offset: None,
             hint: hint.map(str::to_owned),
         };
-        goal_error(&goal, &goal.query, &error, &known).message
+        goal_error(&goal, &error, &known).message
     }
 
     #[test]
     fn suggests_nearest_column_or_table() {
         assert_eq!(
             format_error("SELECT r.nmae AS key FROM racks r", "no such column: r.nmae", None),
-            "x.sql:5:8: no such column: r.nmae (42703); did you mean \"name\"?"
+            "x.sql:3:8: no such column: r.nmae (42703); did you mean \"name\"?"
         );
         assert_eq!(
             format_error("SELECT name AS key FROM rakcs", "no such table: rakcs", None),
-            "x.sql:5:25: no such table: rakcs (42P01); did you mean \"racks\"?"
+            "x.sql:3:25: no such table: rakcs (42P01); did you mean \"racks\"?"
         );
     }
 
@@ -201,7 +216,7 @@ mod tests {
     fn does_not_suggest_unpublished_tables() {
         assert_eq!(
             format_error("SELECT name AS key FROM secret", "no such table: secret", None),
-            "x.sql:5:25: no such table: secret (42P01)"
+            "x.sql:3:25: no such table: secret (42P01)"
         );
     }
 
@@ -209,7 +224,7 @@ mod tests {
     fn ignores_comments_and_strings_when_locating_a_name() {
         assert_eq!(
             format_error("SELECT /* f */ 'f' || f(1) AS key", "no such function: f", None),
-            "x.sql:5:23: no such function: f (42883)"
+            "x.sql:3:23: no such function: f (42883)"
         );
     }
 
@@ -217,7 +232,7 @@ mod tests {
     fn passes_other_errors_through_with_the_engine_hint() {
         assert_eq!(
             format_error("SELECT 'a' AS key", "oops", Some("Try this.")),
-            "x.sql:5:1: oops; Try this."
+            "x.sql:3:1: oops; Try this."
         );
     }
 }

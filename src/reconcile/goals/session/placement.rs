@@ -3,23 +3,27 @@
 //! A rule's query returns the rows of `placements` that are misplaced. Run against every possible
 //! placement of a repository, the same query returns the fileservers that must not receive it. One
 //! condition therefore both detects and prevents a violation, and repairs cannot undo each other.
+//! That is right only for a row rule. A relational one is given a [`Trial`] instead.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use trued_model::Timestamp;
 use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::placement::NewRepository;
 
-use super::statement::{MAX_FLEET_ROWS, Snapshot, Statement, id_list, parse_id_list};
+use super::statement::{Snapshot, Statement, id_list, parse_id_list};
 use super::{
     GoalDatabase, GoalError, GoalEvaluator, RECHECK_TIMEOUT, postgres, sqlite, with_timeout,
 };
 use crate::Goal;
 
 pub use assumption::Assumption;
+pub use trial::{Misplaced, Trial};
 
 mod assumption;
 mod new_repository;
+mod trial;
 
 /// The fileservers that a rule forbids, for each repository that it restricts.
 pub type ForbiddenPlacements = BTreeMap<RepositoryId, BTreeSet<FileserverId>>;
@@ -27,16 +31,20 @@ pub type ForbiddenPlacements = BTreeMap<RepositoryId, BTreeSet<FileserverId>>;
 /// Repositories per statement.
 const CHUNK_SIZE: usize = 1_000;
 
+/// Time for which a client waits for a relational rule, which can also move the replicas later.
+const RELATIONAL_CREATION_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// The repositories that a rule is evaluated for.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum RuleScope<'a> {
     Existing(&'a [RepositoryId]),
     Assuming(&'a [RepositoryId], Assumption<'a>),
     New(&'a NewRepository),
+    Trial(Trial<'a>),
 }
 
 impl GoalEvaluator {
-    /// Returns the fileservers on which a replica of each repository would violate a placement
+    /// Returns the fileservers on which a replica of each repository would violate a row
     /// rule. Repositories without restrictions are omitted.
     ///
     /// # Errors
@@ -72,13 +80,25 @@ impl GoalEvaluator {
         Ok(forbidden.remove(&new_repository::ID).unwrap_or_default())
     }
 
+    /// Returns what a relational rule would report after some steps.
+    ///
+    /// # Errors
+    /// Fails if the rule's query fails or takes longer than five seconds.
+    pub async fn misplaced(&self, rule: &Goal, trial: Trial<'_>) -> Result<Misplaced, GoalError> {
+        let rows = self.evaluate_rule(rule, RuleScope::Trial(trial)).await?;
+        Ok(Misplaced::new(trial.repository, rows))
+    }
+
     async fn evaluate_rule(
         &self,
         rule: &Goal,
         scope: RuleScope<'_>,
     ) -> Result<ForbiddenPlacements, GoalError> {
         let database = &self.database;
-        let timeout = rule.timeout.min(RECHECK_TIMEOUT);
+        let timeout = rule.timeout.min(match scope {
+            RuleScope::New(_) if rule.is_relational() => RELATIONAL_CREATION_TIMEOUT,
+            _ => RECHECK_TIMEOUT,
+        });
         let backend = postgres::BackendHandle::default();
         let query = async {
             match database {
@@ -108,11 +128,10 @@ pub(super) async fn forbidden_in_scope<S: Snapshot>(
             read_in_chunks(snapshot, rule, repositories, statement).await
         }
         RuleScope::New(repository) => {
-            let statement = new_repository::statement(rule, repository, now, S::ENGINE)?;
-            let table = snapshot.read(rule, &statement, MAX_FLEET_ROWS).await?;
-            let ids = table.rows().filter_map(|row| row.integer("fileserver_id"));
-            Ok(BTreeMap::from([(new_repository::ID, ids.map(FileserverId).collect())]))
+            let ids = new_repository::forbidden(snapshot, rule, repository, now).await?;
+            Ok(BTreeMap::from([(new_repository::ID, ids)]))
         }
+        RuleScope::Trial(trial) => trial.rows(snapshot, rule, now).await,
     }
 }
 

@@ -16,6 +16,7 @@ use sqlx::{
     Statement as _, TypeInfo as _,
 };
 use trued_model::Timestamp;
+use trued_model::circuit_breaker::population_counter;
 use trued_model::finding::Subject;
 
 use super::bindings::WrappedQuery;
@@ -24,13 +25,11 @@ use super::explain::{self, EngineError, KnownColumn};
 use super::placement::RuleScope;
 use super::statement::{Snapshot, Statement, Table};
 use super::{
-    CHECK_TIMEOUT, CONNECT_TIMEOUT, EvaluationSummary, ForbiddenPlacements, GoalError, RowBatcher,
-    RowSink, bindings, dummy_subject, dynamic_sql, evaluate_in_steps, invalid_population_error,
+    CHECK_TIMEOUT, CONNECT_TIMEOUT, EvaluationSummary, FEATURE_QUERY, ForbiddenPlacements,
+    GoalError, POPULATION_QUERY, RowBatcher, RowSink, bindings, dynamic_sql, evaluate_in_steps,
     numbered_placeholder, placement, recheck_statement, recheck_values,
 };
 use crate::contract::{Column, ColumnType};
-use crate::file::Population;
-use crate::sql::GoalQuery;
 use crate::sqlstate::CANCELLED;
 use crate::value::ParamValue;
 use crate::{Goal, SqlEngine};
@@ -39,6 +38,7 @@ use layout::{DESCRIBE_PREFIX, RowLayout};
 use login::{PgLogin, is_auth_error};
 use pool::{SessionPool, acquire, release};
 
+pub mod ad_hoc;
 pub mod batch_recheck;
 mod layout;
 mod login;
@@ -207,7 +207,8 @@ fn unavailable_error(error: &sqlx::Error) -> GoalError {
 }
 
 /// Sets the limits before each query, so that a query that disables them affects only itself. Uses
-/// `SET` so that the role does not need permission to call `set_config`.
+/// `SET` so that the role does not need permission to call `set_config`. The connection check ends
+/// a query whose evaluation was cancelled.
 async fn set_limits(connection: &mut PgConnection, timeout: Duration) -> Result<(), sqlx::Error> {
     let millis = timeout.as_millis();
     let text = format!(
@@ -216,6 +217,7 @@ async fn set_limits(connection: &mut PgConnection, timeout: Duration) -> Result<
           SET LOCAL statement_timeout = {millis};
           SET LOCAL lock_timeout = {millis};
           SET LOCAL idle_in_transaction_session_timeout = {millis};
+          SET LOCAL client_connection_check_interval = '1s';
           SET LOCAL standard_conforming_strings = on;
           SET LOCAL jit = off"
     );
@@ -249,31 +251,24 @@ async fn close(connection: PgConnection) {
     }
 }
 
-/// Prepares each of the goal's queries and returns the columns of the main one.
+/// Prepares the goal's query and returns its columns.
 pub async fn check(
     connector: &PgConnector,
     goal: &Goal,
     backend: &BackendHandle,
 ) -> Result<Vec<Column>, GoalError> {
     let mut connection = open(connector, CHECK_TIMEOUT, backend).await?;
-    let mut columns = None;
-    for query in goal.queries() {
-        let values = bindings(goal, query, Timestamp::EPOCH, &dummy_subject(goal))?;
-        let types: Vec<PgTypeInfo> = values.iter().map(type_of).collect();
-        match (&mut connection).prepare_with(dynamic_sql(query.text.clone()), &types).await {
-            Ok(prepared) => {
-                columns.get_or_insert_with(|| {
-                    prepared.columns().iter().map(describe_column).collect()
-                });
-            }
-            Err(error) => {
-                let failed = SessionError::Sql { error, prefix_len: Some(0) };
-                return Err(explain_error(connection, goal, query, failed, CHECK_TIMEOUT).await);
-            }
+    let query = &goal.query;
+    let types: Vec<PgTypeInfo> = bindings(goal, Timestamp::EPOCH)?.iter().map(type_of).collect();
+    let columns = match connection.prepare_with(dynamic_sql(query.text.clone()), &types).await {
+        Ok(prepared) => prepared.columns().iter().map(describe_column).collect(),
+        Err(error) => {
+            let failed = SessionError::Sql { error, prefix_len: Some(0) };
+            return Err(explain_error(connection, goal, failed, CHECK_TIMEOUT).await);
         }
-    }
+    };
     close(connection).await;
-    Ok(columns.unwrap_or_default())
+    Ok(columns)
 }
 
 fn describe_column(column: &sqlx::postgres::PgColumn) -> Column {
@@ -313,9 +308,7 @@ pub async fn evaluate(
             }
             Ok(evaluated)
         }
-        Err(failed) => {
-            Err(explain_error(session.connection, goal, &goal.query, failed, goal.timeout).await)
-        }
+        Err(failed) => Err(explain_error(session.connection, goal, failed, goal.timeout).await),
     }
 }
 
@@ -329,9 +322,21 @@ async fn stream_rows(
         Some(now) => now,
         None => query_now(connection).await?,
     };
-    let population = query_population(connection, goal, now).await?;
-    // The population query may have changed the limits.
-    set_limits(connection, goal.timeout).await?;
+    if let Some(feature) = goal.requires
+        && sqlx::query(FEATURE_QUERY)
+            .bind(feature)
+            .fetch_optional(&mut *connection)
+            .await?
+            .is_none()
+    {
+        return Ok(EvaluationSummary::off(now));
+    }
+    let population = match population_counter(goal.subject) {
+        Some(name) => {
+            sqlx::query_scalar(POPULATION_QUERY).bind(name).fetch_optional(&mut *connection).await?
+        }
+        None => None,
+    };
     tune_planner(connection, goal).await?;
 
     let mut batcher = RowBatcher::new(goal, rows);
@@ -340,7 +345,7 @@ async fn stream_rows(
         None => stream_statement(connection, now, &mut batcher).await?,
     };
     batcher.flush().await?;
-    Ok(EvaluationSummary { now, rows: batcher.count, truncated, population })
+    Ok(EvaluationSummary { now, rows: batcher.count, truncated, population, is_off: false })
 }
 
 /// Streams the rows of a single-statement goal. Returns whether `rows` reached its limit.
@@ -432,9 +437,7 @@ pub async fn forbidden_placements(
             release(connector, session, backend).await;
             Ok(found)
         }
-        Err(failed) => {
-            Err(explain_error(session.connection, rule, &rule.query, failed, timeout).await)
-        }
+        Err(failed) => Err(explain_error(session.connection, rule, failed, timeout).await),
     }
 }
 
@@ -451,36 +454,6 @@ fn row_error(goal: &Goal, row: u64, reason: &str) -> GoalError {
     )
 }
 
-async fn query_population(
-    connection: &mut PgConnection,
-    goal: &Goal,
-    now: Timestamp,
-) -> Result<Option<i64>, SessionError> {
-    match &goal.population {
-        None => Ok(None),
-        Some(Population::Counter(name)) => {
-            let query = sqlx::query_scalar(
-                r"/* goal.population */
-                  SELECT value
-                    FROM counters
-                   WHERE name = $1",
-            );
-            Ok(query.bind(*name).fetch_optional(connection).await?)
-        }
-        Some(Population::Query(query)) => {
-            let values = bindings(goal, query, now, &dummy_subject(goal))?;
-            let layout = RowLayout::of(connection, &query.text, &values).await?;
-            let text = layout.statement("goal.population", &query.text).text;
-            let statement =
-                sqlx::query_with(dynamic_sql(text), arguments(&values)?).persistent(false);
-            let Some(row) = statement.fetch_optional(connection).await? else { return Ok(None) };
-            let cells = layout.cells(&row).map_err(|reason| row_error(goal, 1, &reason))?;
-            let count = cells.first().and_then(|(_, value)| value.as_i64());
-            Ok(Some(count.ok_or_else(|| invalid_population_error(goal, query))?))
-        }
-    }
-}
-
 /// Returns whether the goal reports `subject`.
 pub async fn recheck(
     connector: &PgConnector,
@@ -491,7 +464,6 @@ pub async fn recheck(
     backend: &BackendHandle,
 ) -> Result<bool, GoalError> {
     let mut session = acquire(connector, timeout, backend).await?;
-    let query = goal.recheck.as_ref().unwrap_or(&goal.query);
     let found = async {
         let now = match now {
             Some(now) => now,
@@ -510,7 +482,7 @@ pub async fn recheck(
             release(connector, session, backend).await;
             Ok(found)
         }
-        Err(failed) => Err(explain_error(session.connection, goal, query, failed, timeout).await),
+        Err(failed) => Err(explain_error(session.connection, goal, failed, timeout).await),
     }
 }
 
@@ -534,10 +506,10 @@ fn add_argument(arguments: &mut PgArguments, value: &ParamValue) -> Result<(), s
 async fn explain_error(
     mut connection: PgConnection,
     goal: &Goal,
-    query: &GoalQuery,
     failed: SessionError,
     timeout: Duration,
 ) -> GoalError {
+    let query = &goal.query;
     let (error, prefix_len) = match failed {
         SessionError::Problem(problem) => return problem,
         SessionError::Sql { error, prefix_len } => (error, prefix_len),
@@ -570,12 +542,7 @@ async fn explain_error(
         Vec::new()
     };
     close(connection).await;
-    explain::goal_error(
-        goal,
-        query,
-        &EngineError { message, code: Some(code), offset, hint },
-        &columns,
-    )
+    explain::goal_error(goal, &EngineError { message, code: Some(code), offset, hint }, &columns)
 }
 
 /// Fetches column names for suggestions. The error aborted the transaction, so this rolls back

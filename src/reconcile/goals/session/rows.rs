@@ -1,13 +1,14 @@
 //! Converts the rows of an evaluation to violations and sends them in batches.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Instant;
 
-use serde_json::Value as Json;
 use tokio::sync::mpsc;
-use trued_model::finding::Violation;
+use trued_model::finding::{Subject, Violation};
 
 use super::GoalError;
+use super::describe::RowDescriber;
 use crate::Goal;
 use crate::contract::{self, Cells};
 
@@ -28,14 +29,24 @@ pub(super) struct RowSink {
 pub(super) struct RowBatcher<'a> {
     pub(super) goal: &'a Goal,
     pub(super) sink: RowSink,
+    describer: RowDescriber<'a>,
     batch: Vec<Violation>,
+    /// The subjects of a relational rule so far. A self-join returns a replica once per partner.
+    seen: BTreeSet<Subject>,
     /// Rows accepted so far, including those in `batch`.
     pub(super) count: u64,
 }
 
 impl<'a> RowBatcher<'a> {
     pub(super) fn new(goal: &'a Goal, sink: RowSink) -> Self {
-        Self { goal, sink, batch: Vec::new(), count: 0 }
+        Self {
+            goal,
+            sink,
+            describer: RowDescriber::new(goal),
+            batch: Vec::new(),
+            seen: BTreeSet::new(),
+            count: 0,
+        }
     }
 
     pub(super) fn is_full(&self) -> bool {
@@ -44,7 +55,14 @@ impl<'a> RowBatcher<'a> {
     }
 
     pub(super) async fn push_row(&mut self, cells: Cells<'_>) -> Result<(), GoalError> {
-        let violation = self.to_violation(self.count + 1, cells)?;
+        let violation = self.parse_row(self.count + 1, cells)?;
+        let is_stored = self.count < self.goal.max_rows;
+        if self.seen.contains(&violation.subject) {
+            return Ok(());
+        }
+        if self.goal.is_relational() && is_stored {
+            self.seen.insert(violation.subject.clone());
+        }
         self.push_violation(violation).await
     }
 
@@ -69,14 +87,8 @@ impl<'a> RowBatcher<'a> {
         })
     }
 
-    fn to_violation(&self, row: u64, mut cells: Cells<'_>) -> Result<Violation, GoalError> {
-        if let Some(template) = &self.goal.reason
-            && cells.iter().all(|(name, value)| *name != "reason" || value.is_null())
-        {
-            let reason = template.render(&cells);
-            cells.retain(|(name, _)| *name != "reason");
-            cells.push(("reason", Json::String(reason)));
-        }
+    fn parse_row(&mut self, row: u64, mut cells: Cells<'_>) -> Result<Violation, GoalError> {
+        self.describer.complete(row, &mut cells);
         let parsed = contract::parse_row(self.goal.subject, row, cells);
         parsed.map_err(|error| GoalError::contract(self.goal, error))
     }

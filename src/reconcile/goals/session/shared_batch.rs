@@ -26,7 +26,7 @@ pub async fn evaluate<S: Snapshot>(
     rows: &mut RowBatcher<'_>,
 ) -> Result<bool, S::Error> {
     let goal = rows.goal;
-    let query = Statement::scoped(goal, now)?;
+    let query = Statement::written(goal, now)?;
     let mut pending = online_fileservers(snapshot, goal).await?;
     let mut remaining = batch.size;
     let mut offset = 0;

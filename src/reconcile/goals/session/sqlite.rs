@@ -18,19 +18,19 @@ use sqlx::{
     TypeInfo as _, ValueRef as _,
 };
 use trued_model::Timestamp;
+use trued_model::circuit_breaker::population_counter;
 use trued_model::finding::Subject;
-use trued_model::published::PUBLISHED;
+use trued_model::published;
 
 use super::explain::{self, EngineError, KnownColumn};
 use super::placement::RuleScope;
 use super::statement::{Snapshot, Statement, Table};
 use super::{
-    CHECK_TIMEOUT, CONNECT_TIMEOUT, EvaluationSummary, ForbiddenPlacements, GoalError, RowBatcher,
-    RowSink, bindings, dummy_subject, dynamic_sql, evaluate_in_steps, invalid_population_error,
+    CHECK_TIMEOUT, CONNECT_TIMEOUT, EvaluationSummary, FEATURE_QUERY, ForbiddenPlacements,
+    GoalError, POPULATION_QUERY, RowBatcher, RowSink, dynamic_sql, evaluate_in_steps,
     numbered_placeholder, placement, recheck_statement, recheck_values,
 };
-use crate::contract::{Cells, Column, ColumnType};
-use crate::file::Population;
+use crate::contract::{Cells, Column, ColumnType, canonical_name};
 use crate::session::bindings::WrappedQuery;
 use crate::sql::GoalQuery;
 use crate::sqlstate;
@@ -40,6 +40,7 @@ use crate::{Goal, SqlEngine};
 mod memory;
 mod sandbox;
 
+pub mod ad_hoc;
 pub mod plan;
 
 /// Virtual machine steps between deadline checks. They take well under a millisecond.
@@ -47,9 +48,7 @@ const PROGRESS_STEPS: i32 = 2_000;
 /// Maximum number of occurrences of a word to try when locating a syntax error.
 const MAX_OCCURRENCES: usize = 200;
 /// Longer text is truncated, because copies of rows are outside SQLite's memory limit.
-const MAX_TEXT_BYTES: usize = 64 * 1024;
-/// Longer blobs are truncated, because evidence could not show more of them.
-const MAX_BLOB_BYTES: usize = 1_000;
+pub const MAX_TEXT_BYTES: usize = 64 * 1024;
 /// How long a query waits for a lock on the database file.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Prepared statements of a reused session: enough for the queries of all goals.
@@ -181,28 +180,19 @@ impl Session {
     }
 }
 
-/// Prepares each of the goal's queries and returns the columns of the main one.
+/// Prepares the goal's query and returns its columns.
 pub async fn check(connector: &SqliteConnector, goal: &Goal) -> Result<Vec<Column>, GoalError> {
     let mut session = Session::open(connector, CHECK_TIMEOUT).await?;
-    let mut columns = None;
-    for query in goal.queries() {
-        // SQLite prepares without values. This only checks that each parameter is available.
-        bindings(goal, query, Timestamp::EPOCH, &dummy_subject(goal))?;
-        match (&mut session.connection).prepare(dynamic_sql(query.text.clone())).await {
-            Ok(prepared) => {
-                let found: Vec<_> = prepared.columns().iter().map(describe_column).collect();
-                columns.get_or_insert(found);
-                check_sandbox(&mut session, goal, query, &query.text)
-                    .await
-                    .map_err(into_goal_error)?;
-            }
-            Err(error) => {
-                return Err(explain_error(&mut session, goal, query, error, CHECK_TIMEOUT).await);
-            }
+    let query = &goal.query;
+    let columns = match (&mut session.connection).prepare(dynamic_sql(query.text.clone())).await {
+        Ok(prepared) => prepared.columns().iter().map(describe_column).collect(),
+        Err(error) => {
+            return Err(explain_error(&mut session, goal, error, CHECK_TIMEOUT).await);
         }
-    }
+    };
+    check_sandbox(&mut session, goal, &query.text).await.map_err(into_goal_error)?;
     connector.release(session);
-    Ok(columns.unwrap_or_default())
+    Ok(columns)
 }
 
 /// Converts a sandbox error for a query that has already been prepared successfully.
@@ -216,19 +206,16 @@ fn into_goal_error(failed: SessionError) -> GoalError {
 }
 
 /// Checks from SQLite's bytecode that a query only reads, and only from published tables.
-async fn check_sandbox(
-    session: &mut Session,
-    goal: &Goal,
-    query: &GoalQuery,
-    text: &str,
-) -> Result<(), SessionError> {
+async fn check_sandbox(session: &mut Session, goal: &Goal, text: &str) -> Result<(), SessionError> {
+    let query = &goal.query;
     let Session { connection, accepted, schema_version, .. } = session;
     // `EXPLAIN` would show the sandbox the schema that the session read first.
     if sandbox::schema_version(connection).await? != *schema_version {
         let message = "the database's schema changed during a goal's query; try again";
         return Err(GoalError::unavailable(message.to_owned()).into());
     }
-    let found = accepted.find_violation(connection, *schema_version, text, &PUBLISHED).await?;
+    let found =
+        accepted.find_violation(connection, *schema_version, text, published::is_published).await?;
     let Some(violation) = found else { return Ok(()) };
     let offset = violation
         .table
@@ -248,7 +235,7 @@ fn describe_column(column: &sqlx::sqlite::SqliteColumn) -> Column {
         "BOOLEAN" => ColumnType::Other("a boolean".to_owned()),
         _ => ColumnType::Unknown,
     };
-    Column { name: column.name().to_owned(), kind }
+    Column { name: canonical_name(column.name()).to_owned(), kind }
 }
 
 /// Runs the goal's query and sends its rows to `rows`. A `now` of `None` uses the database's clock.
@@ -274,7 +261,7 @@ pub async fn evaluate(
         }
         Err(SessionError::Problem(problem)) => Err(problem),
         Err(SessionError::Sql(error)) => {
-            Err(explain_error(&mut session, goal, &goal.query, error, goal.timeout).await)
+            Err(explain_error(&mut session, goal, error, goal.timeout).await)
         }
     }
 }
@@ -310,8 +297,25 @@ async fn stream_rows(
         Some(now) => now,
         None => session.now().await?,
     };
-    let population = query_population(session, goal, now).await?;
-    check_sandbox(session, goal, &goal.query, &goal.query.text).await?;
+    if let Some(feature) = goal.requires
+        && sqlx::query(FEATURE_QUERY)
+            .bind(feature)
+            .fetch_optional(&mut session.connection)
+            .await?
+            .is_none()
+    {
+        return Ok(EvaluationSummary::off(now));
+    }
+    let population = match population_counter(goal.subject) {
+        Some(name) => {
+            sqlx::query_scalar(POPULATION_QUERY)
+                .bind(name)
+                .fetch_optional(&mut session.connection)
+                .await?
+        }
+        None => None,
+    };
+    check_sandbox(session, goal, &goal.query.text).await?;
 
     let mut batcher = RowBatcher::new(goal, rows);
     let truncated = match evaluate_in_steps(session, now, &mut batcher).await? {
@@ -319,7 +323,7 @@ async fn stream_rows(
         None => stream_statement(session, now, &mut batcher).await?,
     };
     batcher.flush().await?;
-    Ok(EvaluationSummary { now, rows: batcher.count, truncated, population })
+    Ok(EvaluationSummary { now, rows: batcher.count, truncated, population, is_off: false })
 }
 
 /// Streams the rows of a single-statement goal. Returns whether `rows` reached its limit.
@@ -372,7 +376,7 @@ pub async fn forbidden_placements(
 ) -> Result<ForbiddenPlacements, GoalError> {
     let mut session = Session::open(connector, timeout).await?;
     let found = async {
-        check_sandbox(&mut session, rule, &rule.query, &rule.query.text).await?;
+        check_sandbox(&mut session, rule, &rule.query.text).await?;
         let now = session.now().await?;
         placement::forbidden_in_scope(&mut session, rule, scope, now).await
     }
@@ -384,42 +388,7 @@ pub async fn forbidden_placements(
         }
         Err(SessionError::Problem(problem)) => Err(problem),
         Err(SessionError::Sql(error)) => {
-            Err(explain_error(&mut session, rule, &rule.query, error, timeout).await)
-        }
-    }
-}
-
-async fn query_population(
-    session: &mut Session,
-    goal: &Goal,
-    now: Timestamp,
-) -> Result<Option<i64>, SessionError> {
-    match &goal.population {
-        None => Ok(None),
-        Some(Population::Counter(name)) => {
-            let query = sqlx::query_scalar(
-                r"/* goal.population */
-                  SELECT value
-                    FROM counters
-                   WHERE name = $1",
-            );
-            Ok(query.bind(*name).fetch_optional(&mut session.connection).await?)
-        }
-        Some(Population::Query(query)) => {
-            check_sandbox(session, goal, query, &query.text).await?;
-            let arguments = arguments(&bindings(goal, query, now, &dummy_subject(goal))?)?;
-            let text = query.text.clone();
-            let first = memory::fetch(&mut session.connection, text, arguments).try_next().await;
-            match first.and_then(|row| row.map(|row| row.try_get(0)).transpose()) {
-                Ok(None) => Ok(None),
-                Ok(Some(Some(count))) => Ok(Some(count)),
-                Ok(Some(None)) | Err(sqlx::Error::ColumnDecode { .. }) => {
-                    Err(invalid_population_error(goal, query).into())
-                }
-                Err(error) => {
-                    Err(explain_error(session, goal, query, error, goal.timeout).await.into())
-                }
-            }
+            Err(explain_error(&mut session, rule, error, timeout).await)
         }
     }
 }
@@ -433,14 +402,13 @@ pub async fn recheck(
     timeout: Duration,
 ) -> Result<Vec<bool>, GoalError> {
     let mut session = Session::open(connector, timeout).await?;
-    let query = goal.recheck.as_ref().unwrap_or(&goal.query);
     let found = async {
         let now = match now {
             Some(now) => now,
             None => session.now().await?,
         };
         let WrappedQuery { text, .. } = recheck_statement(goal, numbered_placeholder);
-        check_sandbox(&mut session, goal, query, &text).await?;
+        check_sandbox(&mut session, goal, &text).await?;
         let mut found = Vec::with_capacity(subjects.len());
         for subject in subjects {
             let values = arguments(&recheck_values(goal, subject, now)?)?;
@@ -457,7 +425,7 @@ pub async fn recheck(
         }
         Err(SessionError::Problem(problem)) => Err(problem),
         Err(SessionError::Sql(error)) => {
-            Err(explain_error(&mut session, goal, query, error, timeout).await)
+            Err(explain_error(&mut session, goal, error, timeout).await)
         }
     }
 }
@@ -480,7 +448,9 @@ fn decode_row(row: &SqliteRow) -> Result<Cells<'_>, sqlx::Error> {
     row.columns()
         .iter()
         .enumerate()
-        .map(|(index, column)| Ok((column.name(), decode_value(row, index, column)?)))
+        .map(|(index, column)| {
+            Ok((canonical_name(column.name()), decode_value(row, index, column)?))
+        })
         .collect()
 }
 
@@ -514,7 +484,7 @@ fn decode_value(
 /// Formats bytes in PostgreSQL's hex format.
 fn format_hex(bytes: &[u8]) -> String {
     let mut text = String::from("\\x");
-    for byte in bytes.iter().take(MAX_BLOB_BYTES) {
+    for byte in bytes.iter().take(MAX_TEXT_BYTES / 2) {
         // Writing to a string cannot fail.
         let _ = write!(text, "{byte:02x}");
     }
@@ -525,10 +495,10 @@ fn format_hex(bytes: &[u8]) -> String {
 async fn explain_error(
     session: &mut Session,
     goal: &Goal,
-    query: &GoalQuery,
     error: sqlx::Error,
     timeout: Duration,
 ) -> GoalError {
+    let query = &goal.query;
     if let Some(message) = memory::explain(&error) {
         return GoalError::unavailable(goal.format_error(query.file_offset(0), message));
     }
@@ -552,7 +522,7 @@ async fn explain_error(
     let offset = locate_syntax_error(session, query, &message).await;
     let known =
         if explain::is_unknown_name(&message) { known_columns(session).await } else { Vec::new() };
-    explain::goal_error(goal, query, &EngineError { message, code, offset, hint: None }, &known)
+    explain::goal_error(goal, &EngineError { message, code, offset, hint: None }, &known)
 }
 
 /// Locates a syntax error. SQLite only reports `near "x"`, which may occur many times. Its parser

@@ -7,7 +7,7 @@ use serde_json::Value as Json;
 use trued_model::Timestamp;
 use trued_model::id::FileserverId;
 
-use super::{GoalError, bindings, dummy_subject};
+use super::{GoalError, bindings};
 use crate::contract::Cells;
 use crate::file::{Batch, SortKey};
 use crate::value::ParamValue;
@@ -36,24 +36,14 @@ impl Statement {
 
     /// Returns the goal's query as written.
     pub fn written(goal: &Goal, now: Timestamp) -> Result<Self, GoalError> {
-        let values = bindings(goal, &goal.query, now, &dummy_subject(goal))?;
+        let values = bindings(goal, now)?;
         Ok(Self { text: goal.query.text.clone(), values, prefix_len: Some(0) })
-    }
-
-    /// Returns the query restricted to the goal's scope.
-    pub fn scoped(goal: &Goal, now: Timestamp) -> Result<Self, GoalError> {
-        let statement = Self::written(goal, now)?;
-        Ok(if goal.candidates_only && goal.reads("repository_redundancy") {
-            statement.replace_view("repository_redundancy", "SELECT * FROM candidate_redundancy")
-        } else {
-            statement
-        })
     }
 
     /// Returns the statement that evaluates the goal. A shared batch takes several statements; for
     /// such a goal, this is a representative one whose plan can be inspected.
     pub fn evaluation(goal: &Goal, now: Timestamp, engine: SqlEngine) -> Result<Self, GoalError> {
-        let statement = Self::scoped(goal, now)?;
+        let statement = Self::written(goal, now)?;
         Ok(match &goal.batch {
             None => statement,
             Some(batch) if batch.shared => {

@@ -276,8 +276,8 @@ fn non_select_reports_first_word_and_hint() {
         assert!(message(text).ends_with(&begins), "{}", message(text));
     }
     assert_eq!(
-        message("lint: ignore large-scan once\nSELECT 1"),
-        "this line is missing `--` (42601); write `-- lint: ignore large-scan once`"
+        message("lint: ignore select-star once\nSELECT 1"),
+        "this line is missing `--` (42601); write `-- lint: ignore select-star once`"
     );
     assert_eq!(message("SELECT 'a"), "unterminated string (42601); end it with '");
 }

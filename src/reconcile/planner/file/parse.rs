@@ -235,7 +235,7 @@ fn parse_subject(
             return Ok(step.properties().subject);
         }
         let message = "missing subject: set subject = \"repository\", \"replica\", \
-                       \"fileserver\" or \"key\"";
+                       \"fileserver\", \"owner\" or \"key\"";
         return Err(source.error(None, message));
     };
     let subject = source.keyword("subject", value)?;

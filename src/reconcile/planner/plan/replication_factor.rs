@@ -48,6 +48,7 @@ pub(super) fn plan(
         write_lock: false,
         path: None,
         factor_change: Some(FactorChange { from, to }),
+        moved_from: None,
         program: None,
     })
 }

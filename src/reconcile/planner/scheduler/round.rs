@@ -122,8 +122,7 @@ const fn recheck_delay(deferral: &Deferral) -> Option<Duration> {
         | Deferral::OverBudget { .. }
         | Deferral::Stuck { .. }
         | Deferral::Undone { .. }
-        | Deferral::Notified
-        | Deferral::AwaitingConfirmation { .. } => Some(Duration::from_mins(1)),
+        | Deferral::Notified => Some(Duration::from_mins(1)),
     }
 }
 

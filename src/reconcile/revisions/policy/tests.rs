@@ -14,7 +14,7 @@ use crate::{builtin_files, read_directory, write_directory};
 const REMOVALS: &str = "goals/removals-finish.sql";
 const RETENTION: &str = "goals.removals-finish.param.retention";
 const TRIM: &str = "repairs/trim.toml";
-const MINE: &str = "-- goal: mine\n-- summary: Mine.\n-- subject: key\n-- param: age = 1d\n--\n\
+const MINE: &str = "-- summary: Mine.\n-- param: age = 1d\n--\n\
                     SELECT 'a' AS key WHERE :age > 0;\n";
 
 fn load(files: &DefinitionFiles) -> Definitions {

@@ -1,4 +1,4 @@
-//! The move step: creates a new replica and marks the finding's replica as leaving.
+//! The move step: creates a new replica and marks the one that it replaces as leaving.
 //!
 //! Both changes happen in one transaction, and only if the new replica is live and in sync, so the
 //! number of replicas that count towards the replication factor never drops. This step removes
@@ -16,7 +16,7 @@ pub(super) async fn run(step: StepContext<'_>) -> StepResult {
         return Err(StepOutcome::Stale("the plan has no source".into()));
     }
     let (ctx, snapshot) = step.load_replica(RepositorySnapshot::require_accepts_replica).await?;
-    let leaving = ctx.attempt.subject.fileserver().ok_or_else(|| {
+    let leaving = ctx.attempt.plan.vacated(&ctx.attempt.subject).ok_or_else(|| {
         StepOutcome::Stale("a move requires a replica, but the finding's subject is not one".into())
     })?;
     match snapshot.replica(leaving).map(|replica| replica.state) {

@@ -20,6 +20,7 @@ use trued_model::id::RepositoryId;
 use trued_model::lfs::LfsState;
 use trued_model::mirror::{MirrorCredentials, is_skipped, matches_pattern, plan_pull};
 use trued_model::push::RefUpdateError;
+use trued_model::storage_limit::GrowthRefusal;
 use trued_model::wire::push::RefCommand;
 use trued_object_store::StoreError;
 use trued_object_store::lfs::{LfsObject, LfsStore};
@@ -46,6 +47,9 @@ pub(super) async fn run(step: StepContext<'_>) -> StepResult {
     let Some(mirror) = mirrors::by_id(&worker.database, id).await? else {
         return Err(StepOutcome::Stale("the repository is not a mirror".into()));
     };
+    if let Some(reason) = &mirror.growth_refusal {
+        return Err(StepOutcome::Stale(GrowthRefusal::new(reason).to_string()));
+    }
     let pull = Pull { worker, mirror: &mirror, control };
     match Box::pin(pull.run()).await {
         Ok(outcome) => {

@@ -28,7 +28,6 @@ async fn evaluate(fleet: &WorkerTestFleet, repair: Option<&str>, is_violated: bo
         lag: Duration::ZERO,
         backoff: vec![Duration::ZERO],
         stuck_after: 1,
-        required_evaluations: 1,
         breaker: None,
         step: None,
         max_findings: 100,

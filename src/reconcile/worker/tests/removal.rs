@@ -344,6 +344,7 @@ on_each_engine! {
             replication_factor: 1,
             bytes: ByteSize::new(100),
             labels: Labels::default(),
+            parent_id: None,
             preferred: BTreeSet::new(),
             shared_bytes: ByteSize::ZERO,
         };

@@ -19,11 +19,8 @@ use crate::Recheck;
 use crate::testing::{WorkerTestFleet, fast_settings, fleet, same_engine_as, sum};
 
 pub(super) const RULE: &str = "\
--- goal: eu
 -- summary: A rule.
 -- kind: strict-placement
--- subject: replica
--- repair: relocate
 --
 SELECT repository_id, fileserver_id FROM placements
 ";

@@ -13,7 +13,7 @@ use crate::testing::{Ended, WorkerTestFleet, fast_settings, fleet};
 /// Runs an attempt that was queued for a goal with this window.
 async fn replicate_in(fleet: &mut WorkerTestFleet, window: &str) -> Ended {
     let text = format!(
-        "-- goal: a-goal\n-- summary: A goal.\n-- subject: repository\n-- repair: re-replicate\n\
+        "-- summary: A goal.\n-- repair: re-replicate\n\
          -- window: {window}\n--\nSELECT id AS repository_id FROM repositories\n"
     );
     let goal = Goal::parse(Path::new("a-goal.sql"), &text, SqlEngine::Sqlite).unwrap();

@@ -139,6 +139,7 @@ impl RepositoryCreator {
         options: &ForkOptions<'_>,
     ) -> Result<Repository, ForkError> {
         Self::validate_name(options.name)?;
+        self.check_storage_limit(options.name).await?;
         let db = &self.database;
         let client = Client::new(options.user, Client::default().address);
         let selection = refs::selection(options.branch, options.hidden_refs)?;
@@ -221,6 +222,7 @@ impl RepositoryCreator {
             replication_factor,
             bytes: source.repository.bytes,
             labels,
+            parent_id: Some(options.source),
             preferred: source.holders.iter().map(|holder| holder.id).collect(),
             shared_bytes: source.repository.bytes,
         })

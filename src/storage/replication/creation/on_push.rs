@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use tokio::time::Instant;
 use trued_db::repositories::{self, Import};
-use trued_db::{Database, DatabaseError, audit, fileservers, fleet_settings};
+use trued_db::{Database, DatabaseError, audit, fileservers, fleet_settings, storage_limits};
 use trued_model::ByteSize;
 use trued_model::fleet::{
     DiskState, Fileserver, ObjectFormat, RESERVED_NAME_PREFIX, is_repository_name,
@@ -22,6 +22,7 @@ use trued_model::fleet::{
 use trued_model::id::FileserverId;
 use trued_model::labels::Labels;
 use trued_model::placement::{NewRepository, Placement};
+use trued_model::storage_limit::GrowthRefusal;
 use trued_rpc::AgentClient;
 
 #[derive(Debug)]
@@ -66,6 +67,8 @@ pub enum CreateError {
          `trued repo create`"
     )]
     QuotaExceeded(usize),
+    #[error(transparent)]
+    StorageLimit(GrowthRefusal),
     /// Too few fileservers have space for a replica.
     #[error("the repository cannot be created: a fileserver's disk is full; tell an operator")]
     DiskFull,
@@ -108,6 +111,7 @@ impl From<CreateError> for CreationFailure {
             CreateError::InvalidName(_)
             | CreateError::GitSuffix(_)
             | CreateError::Reserved(_)
+            | CreateError::StorageLimit(_)
             | CreateError::QuotaExceeded(_) => Self::Rejected(error.to_string()),
             CreateError::DiskFull
             | CreateError::TooFewReplicas { .. }
@@ -134,6 +138,11 @@ impl RepositoryCreator {
         }
     }
 
+    pub(super) async fn check_storage_limit(&self, name: &str) -> Result<(), CreateError> {
+        let refusal = storage_limits::of_new_name(&self.database, name).await?;
+        refusal.map_or(Ok(()), |refusal| Err(CreateError::StorageLimit(refusal)))
+    }
+
     /// Creates the repository of a first push. Also succeeds if it was created concurrently.
     pub async fn create(&self, name: &str, user: &str) -> Result<(), CreateError> {
         let request = CreateRequest {
@@ -151,6 +160,7 @@ impl RepositoryCreator {
     pub async fn create_new(&self, request: CreateRequest<'_>) -> Result<bool, CreateError> {
         let CreateRequest { name, user, object_format, .. } = request;
         Self::validate_name(name)?;
+        self.check_storage_limit(name).await?;
         let db = &self.database;
         let repository = NewRepository {
             name: name.to_owned(),
@@ -158,6 +168,7 @@ impl RepositoryCreator {
             replication_factor: fleet_settings::default_replication_factor(db).await?,
             bytes: ByteSize::ZERO,
             labels: Labels::default(),
+            parent_id: None,
             preferred: BTreeSet::new(),
             shared_bytes: ByteSize::ZERO,
         };

@@ -163,7 +163,7 @@ pub(super) async fn run(coordinator: &Arc<PushCoordinator>, queue: &PushQueue) -
         // A batch has one vote, so its members must be staged on the same replicas.
         let same_replicas =
             |first: &Member| first.waiter.push.staged.ready_ids() == staged.ready_ids();
-        let growth = Growth::new(&snapshot.repository, staged, &validated.commands);
+        let growth = Growth::new(&snapshot, staged, &validated.commands);
         // The batch may still abort, so a push that would fit without it waits for the next one.
         let fits =
             waiter.push.request.by_server || growth.check(&coordinator.settings, added).is_ok();
@@ -364,12 +364,14 @@ async fn validate(
     if validated.commands.is_empty() {
         return Err(QueueStep::Done(QueueOutcome::NoChange(validated.results)));
     }
-    if !request.by_server && coordinator.settings.max_repository_size > ByteSize::ZERO {
+    if !request.by_server {
         // Another router has committed since the snapshot, whose size is therefore out of date.
-        if current.version != snapshot.repository.version {
+        if coordinator.settings.max_repository_size > ByteSize::ZERO
+            && current.version != snapshot.repository.version
+        {
             return Err(QueueStep::behind_other_pushes());
         }
-        let growth = Growth::new(&snapshot.repository, &push.staged, &validated.commands);
+        let growth = Growth::new(snapshot, &push.staged, &validated.commands);
         if let Err(refusal) = growth.check(&coordinator.settings, ByteSize::ZERO) {
             // Any accepted command would install the whole pack.
             for (_, result) in &mut validated.results {

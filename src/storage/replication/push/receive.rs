@@ -4,7 +4,7 @@
 use super::advertise::DATABASE_BEHIND_MESSAGE;
 use super::commands::{self, CommandsError, ParsedRequest, ReceivePackRequest, RequestLimits};
 use super::fanout::{self, FanoutError, ReplicaSink, fan_out};
-use super::limits::check_inodes;
+use super::limits::{check_inodes, reject_growth};
 use super::outcome::{OUTCOME_OVERLOADED, OUTCOME_REJECTED, Refusal, ref_names, report_of};
 use super::policy::{Findings, Policy, Rejections};
 use super::report::StatusReport;
@@ -21,6 +21,7 @@ use std::sync::Arc;
 use tokio::time::Instant;
 use tracing::Instrument as _;
 use trued_db::mirrors;
+use trued_git::pack::PackHeader;
 use trued_git::pktline::{FLUSH, PacketError, PktLineReader};
 use trued_model::ByteSize;
 use trued_model::client::Client;
@@ -260,8 +261,20 @@ async fn start_push(
 ) -> Result<PushTask, NotStarted> {
     let client = &context.client;
     let findings = apply_policy(coordinator, snapshot, context, request).await?;
-    let moves = findings.moves();
-    let rejected = findings.into_rejections();
+    let mut moves = findings.moves();
+    let mut rejected = findings.into_rejections();
+    if let Some(refusal) = &snapshot.blockers.growth_refusal {
+        let has_objects = match pack.as_deref_mut() {
+            Some(pack) => Box::pin(discard_objects(coordinator, pack)).await?,
+            None => false,
+        };
+        reject_growth(refusal, &request.commands, has_objects, &mut rejected);
+        if has_objects {
+            // Only deletions are left.
+            pack = None;
+            moves.clear();
+        }
+    }
     let permitted = policy::permitted(&request.commands, &rejected);
     if permitted.is_empty() || (request.capabilities.atomic && !rejected.is_empty()) {
         return Err(NotStarted::ByPolicy(rejected));
@@ -314,6 +327,23 @@ async fn start_push(
         pack_size,
         started,
     })
+}
+
+/// Drains the pack if it has objects, and returns whether it had.
+async fn discard_objects(
+    coordinator: &PushCoordinator,
+    pack: &mut ByteStream,
+) -> Result<bool, NotStarted> {
+    let (start, whole) = first_push::peek(take(pack), PackHeader::LEN)
+        .await
+        .map_err(|cause| NotStarted::Pack(PackFailure::Interrupted(cause)))?;
+    let has_objects = first_push::is_nonempty_pack(&start);
+    if has_objects {
+        drain_up_to(whole, coordinator.settings.max_pack_size).await;
+    } else {
+        *pack = whole;
+    }
+    Ok(has_objects)
 }
 
 /// Leaves an empty stream in place of `stream`.

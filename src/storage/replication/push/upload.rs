@@ -104,6 +104,7 @@ pub(super) struct StagedReplicas {
     pub(super) rejected_commands: BTreeMap<RefName, String>,
     /// What the replicas found for each move that they were asked about.
     pub(super) ancestry: BTreeMap<RefMove, Ancestry>,
+    pub(super) has_objects: bool,
     /// The largest sizes that the replicas have measured.
     pub(super) sizes: IngestSizes,
     /// The repository's version before they did.
@@ -339,6 +340,7 @@ impl PackUpload {
                 replica: largest.replica.max(result.sizes.replica),
                 staged: largest.staged.max(result.sizes.staged),
             });
+        let has_objects = results.iter().any(|(_, result)| result.objects > 0);
         let staged = find_quorum(&self.participants, results, failed, self.needed).map(
             |AgreeingReplicas { ready, rejected_commands }| StagedReplicas {
                 ready,
@@ -347,6 +349,7 @@ impl PackUpload {
                 readable_count: self.readable_count,
                 rejected_commands,
                 ancestry,
+                has_objects,
                 sizes,
                 version: self.version,
             },

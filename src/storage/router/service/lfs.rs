@@ -113,6 +113,11 @@ impl Dispatcher {
                     batch_entry(lfs, access, object, availability, &url, action.clone())
                 };
                 let objects = stored.look_up(objects, access).await?;
+                if access != Access::Read
+                    && objects.iter().any(|(_, found)| matches!(found, Availability::Absent))
+                {
+                    stored.check_storage_limit().await?;
+                }
                 let objects: Vec<Value> = objects.into_iter().map(entry).collect();
                 json!({ "transfer": "basic", "objects": objects })
             }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use sqlx::migrate::{Migrate as _, Migrator};
 use sqlx::{ConnectOptions as _, Connection as _, PgConnection};
-use trued_model::published::{DASHBOARDS, PRIVATE, PUBLISHED};
+use trued_model::published::{self, PRIVATE};
 
 use super::map_migrate_error;
 use crate::engine::postgres::PostgresBackend;
@@ -192,8 +192,7 @@ async fn try_migrate(
 }
 
 async fn fix_ownership(connection: &mut PgConnection) -> Result<()> {
-    let names = PUBLISHED.iter().chain(&PRIVATE).chain(&DASHBOARDS);
-    let relations: Vec<String> = names.map(|name| (*name).to_owned()).collect();
+    let relations: Vec<String> = published::names().chain(PRIVATE).map(str::to_owned).collect();
     let mut tx = connection.begin().await.sql_context(CONTEXT)?;
     let statements: Vec<(bool, String)> = sqlx::query_as(FIX_OWNERSHIP)
         .bind(relations)

@@ -7,7 +7,7 @@
 //! After a fileserver is lost, inserting its findings takes longer than computing them. If a flood
 //! of findings could start immediately, the merge opens only the most urgent, and repairs begin
 //! while a second transaction opens the rest (decision 0010). Circuit breakers and the goal's count
-//! already reflect all rows, so the effect is that of a small `max-rows` for a few seconds.
+//! already reflect all rows, so the effect is that of a small row limit for a few seconds.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use sqlx::types::Json;
 use tokio::sync::OwnedSemaphorePermit;
 use trued_model::Timestamp;
 use trued_model::circuit_breaker::BreakerThreshold;
-use trued_model::finding::{Deferral, FindingState, Violation};
+use trued_model::finding::{FindingState, Violation};
 use trued_model::goal::{GoalState, SubjectKind};
 use trued_model::id::EvaluationId;
 use trued_model::step::Step;
@@ -48,24 +48,13 @@ pub struct MergeParams {
     pub backoff: Vec<Duration>,
     /// Ineffective attempts after which a finding is stuck.
     pub stuck_after: i32,
-    /// Maximum number of findings (`max-rows`). Rows beyond it are kept only if they are already
-    /// findings, so that the set is stable regardless of row order.
+    /// Maximum number of findings. Rows beyond it are kept only if they are already findings, so
+    /// that the set is stable regardless of row order.
     pub max_findings: i64,
-    /// Number of consecutive evaluations that must return a subject before its repair may start.
-    pub required_evaluations: u32,
     /// The goal's circuit breaker. With `None`, repairs start regardless of the number of findings.
-    pub breaker: Option<BreakerCheck>,
+    pub breaker: Option<BreakerThreshold>,
     /// The repair's step, which determines the findings that each circuit breaker counts.
     pub step: Option<Step>,
-}
-
-/// Threshold at which a goal's circuit breaker trips.
-#[derive(Debug, Clone, Copy, PartialEq)]
-pub struct BreakerCheck {
-    /// Maximum number of unexplained findings.
-    pub bound: BreakerThreshold,
-    /// Number of subjects examined. `None` uses the counter for the subject kind.
-    pub population: Option<i64>,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -175,13 +164,11 @@ impl FindingMerge {
         Ok(self.tx.insert(tx))
     }
 
-    /// Sets the number of subjects examined, which is the base for a percentage breaker threshold.
-    pub const fn set_population(&mut self, population: Option<i64>) {
-        if let Some(breaker) = &mut self.params.breaker
-            && population.is_some()
-        {
-            breaker.population = population;
-        }
+    /// Lowers the number of findings that may be open. The circuit breaker still counts all rows
+    /// that were added before.
+    pub fn limit_findings(&mut self, limit: u64) {
+        let limit = i64::try_from(limit).unwrap_or(i64::MAX);
+        self.params.max_findings = self.params.max_findings.min(limit);
     }
 
     /// Marks the result as possibly truncated. The count becomes a lower bound and missing findings
@@ -249,8 +236,6 @@ impl FindingMerge {
     }
 }
 
-/// The end of the year 9999. Used as `next_at` for findings that only an evaluation can make ready.
-const FAR_FUTURE: Timestamp = Timestamp::from_secs(253_402_300_799);
 /// More new findings than this are a flood. Inserting this many takes about a second.
 pub const FLOOD_THRESHOLD: i64 = 50_000;
 /// Number of findings of a flood that are opened first. Their repairs compete for CPU with the
@@ -270,42 +255,12 @@ struct OpenContext {
     breaker: Option<String>,
 }
 
-/// The columns that decide when the repair of a new finding may start.
-struct InitialState {
-    state: FindingState,
-    deferral: Option<Deferral>,
-    eligible_evaluation: Option<i64>,
-    next_at: Timestamp,
-}
-
 impl OpenContext {
-    fn initial_state(&self, params: &MergeParams) -> InitialState {
-        let waiting = InitialState {
-            state: FindingState::Waiting,
-            deferral: None,
-            eligible_evaluation: None,
-            next_at: self.now,
-        };
-        if params.repair.is_none() {
-            return waiting;
-        }
-        if params.required_evaluations > 1 {
-            let evaluations = i64::from(params.required_evaluations);
-            let until = self.sequence + evaluations - 1;
-            return InitialState {
-                deferral: Some(Deferral::AwaitingConfirmation { evaluations, until }),
-                eligible_evaluation: Some(until),
-                next_at: FAR_FUTURE,
-                ..waiting
-            };
-        }
-        match &self.breaker {
-            Some(name) => InitialState {
-                state: FindingState::Blocked,
-                deferral: Some(circuit_breakers::deferral_for(name)),
-                ..waiting
-            },
-            None => InitialState { state: FindingState::Ready, ..waiting },
+    const fn initial_state(&self, params: &MergeParams) -> FindingState {
+        match (&params.repair, &self.breaker) {
+            (None, _) => FindingState::Waiting,
+            (Some(_), Some(_)) => FindingState::Blocked,
+            (Some(_), None) => FindingState::Ready,
         }
     }
 }
@@ -333,7 +288,7 @@ async fn open_first_batch(
 
     let remaining = params.max_findings - open;
     let is_flood = remaining.min(count.stored - open) > FLOOD_THRESHOLD
-        && open_context.initial_state(params).state == FindingState::Ready
+        && open_context.initial_state(params) == FindingState::Ready
         && tx.engine() == Engine::Postgres;
     let opened = if is_flood {
         insert(tx, params, open_context, INSERT_MOST_URGENT, FIRST_BATCH_SIZE).await?
@@ -442,40 +397,38 @@ const INSERT_ANY: &str = r"/* findings::open */
     INSERT INTO findings
            (goal, subject, repository_id, fileserver_id, repair, priority_class, priority,
             reason, hints, evidence, opened_at, opened_evaluation, state, held_by, deferral,
-            eligible_evaluation, next_at)
+            next_at)
     SELECT $1, i.subject, i.repository_id, i.fileserver_id,
            CAST($2 AS TEXT),
            i.priority_class, i.priority, i.reason, i.hints, i.evidence, $3, $4, $5,
            CAST($6 AS TEXT),
            $7,
-           CAST($8 AS BIGINT),
-           $9
+           $3
       FROM incoming i
      WHERE NOT EXISTS (SELECT 1
                          FROM findings f
                         WHERE f.goal = $1 AND f.subject = i.subject)
-     LIMIT $10";
+     LIMIT $8";
 
 /// Opens findings for the new subjects with the highest priority.
 const INSERT_MOST_URGENT: &str = r"/* findings::open_urgent, postgres */
     INSERT INTO findings
            (goal, subject, repository_id, fileserver_id, repair, priority_class, priority,
             reason, hints, evidence, opened_at, opened_evaluation, state, held_by, deferral,
-            eligible_evaluation, next_at)
+            next_at)
     SELECT $1, i.subject, i.repository_id, i.fileserver_id,
            CAST($2 AS TEXT),
            i.priority_class, i.priority, i.reason, i.hints, i.evidence, $3, $4, $5,
            CAST($6 AS TEXT),
            $7,
-           CAST($8 AS BIGINT),
-           $9
+           $3
       FROM (SELECT *
               FROM incoming n
              WHERE NOT EXISTS (SELECT 1
                                  FROM findings f
                                 WHERE f.goal = $1 AND f.subject = n.subject)
              ORDER BY n.priority DESC
-             LIMIT $10) AS i";
+             LIMIT $8) AS i";
 
 async fn insert(
     tx: &mut Tx,
@@ -487,8 +440,7 @@ async fn insert(
     if limit <= 0 {
         return Ok(0);
     }
-    let InitialState { state, deferral, eligible_evaluation, next_at } =
-        open_context.initial_state(params);
+    let state = open_context.initial_state(params);
     let held_by = if state == FindingState::Blocked { open_context.breaker.as_ref() } else { None };
     let opened = tx
         .query(sql)
@@ -498,9 +450,7 @@ async fn insert(
         .bind(open_context.evaluation)
         .bind(state)
         .bind(held_by)
-        .bind(deferral.as_ref().map(Json))
-        .bind(eligible_evaluation)
-        .bind(next_at)
+        .bind(held_by.map(|name| Json(circuit_breakers::deferral_for(name))))
         .bind(limit)
         .uncached()
         .execute()

@@ -6,6 +6,7 @@ use trued_model::fleet::Repository;
 use trued_model::grant::Endpoint;
 use trued_model::id::RepositoryId;
 use trued_model::sql::{AgentKeys, EngineRow};
+use trued_model::storage_limit::GrowthRefusal;
 use trued_model::{MAX_LEASE_DURATION, Millis, Timestamp};
 
 use super::{PushReplica, barrier, turn};
@@ -23,6 +24,7 @@ const STATE: &str = r"/* pushes::state */
            COALESCE(p.write_barrier_until - (SELECT now FROM clock), 0) AS barrier_ms,
            COALESCE(p.next_router_until - (SELECT now FROM clock), 0) AS turn_ms,
            (SELECT url FROM mirrors WHERE repository_id = $1) AS upstream,
+           (SELECT reason FROM repository_refusals WHERE repository_id = $1) AS growth_refusal,
            EXISTS (SELECT 1
                      FROM replicas_ahead l
                      JOIN replicas a ON a.repository_id = $1 AND a.fileserver_id = l.fileserver_id
@@ -68,6 +70,8 @@ pub struct PushBlockers {
     pub next_router: Option<String>,
     /// The upstream URL if the repository is a mirror, which only the server may update.
     pub upstream: Option<String>,
+    /// Set while a storage limit refuses the pushes that add objects or refs.
+    pub growth_refusal: Option<GrowthRefusal>,
     /// Whether a replica has pushes that the database lacks. The replicas that match the database
     /// are then stale, and must not be read.
     pub is_database_behind: bool,
@@ -151,12 +155,14 @@ fn blockers_from_row(row: &impl EngineRow) -> sqlx::Result<PushBlockers> {
     // A barrier or reservation beyond its lifetime predates a backward clock step and is ignored.
     let paused = !barrier_left.is_zero() && barrier_left < 2 * barrier::LIFETIME;
     let is_reserved = !turn_left.is_zero() && turn_left <= turn::LIFETIME;
+    let growth_refusal: Option<String> = row.read("growth_refusal")?;
     Ok(PushBlockers {
         lock: (!lock.remaining.is_zero()).then_some(lock),
         paused,
         open_push: open_push_from_row(row)?,
         next_router: row.read::<Option<String>>("next_router")?.filter(|_| is_reserved),
         upstream: row.read("upstream")?,
+        growth_refusal: growth_refusal.as_deref().map(GrowthRefusal::new),
         is_database_behind: row.read("is_database_behind")?,
     })
 }

@@ -67,6 +67,7 @@ pub async fn plan_import(
         replication_factor,
         bytes,
         labels: Labels::default(),
+        parent_id: None,
         preferred: std::collections::BTreeSet::new(),
         shared_bytes: ByteSize::ZERO,
     };

@@ -2,11 +2,15 @@
 
 use super::{HealthInputs, Problem, is_retired_or_lost, summarize_names};
 use trued_model::fleet::{DiskState, Fileserver, Health};
+use trued_model::humanize::format_size;
 
 pub(super) fn nearly_full(inputs: &HealthInputs<'_>) -> Option<Problem> {
     let affected = names(&in_state(inputs, DiskState::NearlyFull))?;
     Some(Problem::new(
-        format!("{affected}: less than 10% of the disk's bytes or inodes is free"),
+        format!(
+            "{affected}: less than 10% of the disk's bytes or inodes is free{}",
+            growth(inputs)
+        ),
         "free some space or add fileservers; docs/runbook/DISK_NEARLY_FULL.md",
     ))
 }
@@ -14,9 +18,20 @@ pub(super) fn nearly_full(inputs: &HealthInputs<'_>) -> Option<Problem> {
 pub(super) fn full(inputs: &HealthInputs<'_>) -> Option<Problem> {
     let affected = names(&in_state(inputs, DiskState::Full))?;
     Some(Problem::new(
-        format!("{affected}: the disk is full (no bytes or no inodes left)"),
+        format!("{affected}: the disk is full (no bytes or no inodes left){}", growth(inputs)),
         "free some space or add fileservers; docs/runbook/DISK_FULL.md",
     ))
+}
+
+/// Names the owners that have grown most, as the end of a message.
+fn growth(inputs: &HealthInputs<'_>) -> String {
+    let owners = inputs.growing_owners.iter();
+    let owners: Vec<_> =
+        owners.map(|(owner, bytes)| format!("{owner} (+{})", format_size(*bytes))).collect();
+    if owners.is_empty() {
+        return String::new();
+    }
+    format!("; the fleet's fastest-growing owners: {}", owners.join(", "))
 }
 
 pub(super) fn failing(inputs: &HealthInputs<'_>) -> Option<Problem> {
@@ -48,6 +63,17 @@ mod tests {
     use super::super::tests::facts;
     use super::super::{BacklogCounts, report};
     use super::*;
+
+    #[test]
+    fn full_disk_names_the_owners_that_grew() {
+        let server = trued_planner::testing::fileserver(1, 1);
+        let raised = report(&HealthInputs {
+            fileservers: &[Fileserver { disk_state: DiskState::Full, ..server }],
+            growing_owners: &[("acme".to_owned(), trued_model::ByteSize::gib(40))],
+            ..facts(&[], &BacklogCounts::default(), &[])
+        });
+        assert!(raised.details[0].message.ends_with("owners: acme (+40 GiB)"), "{raised:?}");
+    }
 
     #[test]
     fn each_disk_fault_raises_only_its_own_code() {

@@ -4,7 +4,7 @@ use super::{HealthInputs, MAX_NAMES, Problem, goal_raising, offline, summarize_n
 use trued_db::drains::Drain;
 use trued_model::circuit_breaker::PARTITIONED;
 use trued_model::finding::STALLED_AFTER;
-use trued_model::goal::GoalHealthCode;
+use trued_model::goal::Severity;
 use trued_model::humanize::{format_count, format_list_with};
 
 pub(super) fn fileserver_down(inputs: &HealthInputs<'_>) -> Option<Problem> {
@@ -73,7 +73,7 @@ pub(super) fn drain_stalled(inputs: &HealthInputs<'_>) -> Option<Problem> {
 ///
 /// No repair can add capacity and new disks take weeks, so warn early.
 pub(super) fn headroom_low(inputs: &HealthInputs<'_>) -> Option<Problem> {
-    let status = goal_raising(inputs, GoalHealthCode::HeadroomLow)?;
+    let status = goal_raising(inputs, Severity::HeadroomLow)?;
     let fileservers = format_count(status.findings, "fileserver");
     Some(Problem::new(
         format!("not enough spare capacity to lose a zone or rack (affects {fileservers})"),

@@ -8,12 +8,13 @@ use std::time::Duration;
 use trued_db::report::backlog::ReadyBacklog;
 use trued_db::report::{self, BacklogCounts, activity, tally};
 use trued_db::{Database, Result};
-use trued_model::Timestamp;
 use trued_model::exception::Exception;
 use trued_model::finding::STALLED_AFTER;
-use trued_model::goal::{GoalHealthCode, GoalStatus};
+use trued_model::goal::{GoalStatus, Severity};
 use trued_model::step::Step;
+use trued_model::{ByteSize, Timestamp};
 use trued_revisions::Definitions;
+use trued_revisions::pacing::Pacing;
 
 /// A goal is overdue when this many scheduled evaluations are missing.
 const MISSED_EVALUATIONS: usize = 2;
@@ -66,11 +67,12 @@ pub(crate) async fn stalled(
 /// show. Skips goals whose schedule this process does not know.
 pub(crate) fn overdue_goals(admin: &Admin, states: &[GoalStatus], now: Timestamp) -> Vec<String> {
     let definitions = admin.definitions.current();
+    let pacing = Pacing::new(&definitions, states);
     let is_overdue = |status: &&GoalStatus| {
         let Some(goal) = definitions.goals.get(&status.goal) else { return false };
         let schedule = goal.schedule.as_ref().or(admin.default_schedule.as_ref());
         schedule
-            .zip(status.evaluated_at)
+            .zip(status.evaluated_at.map(|at| at + pacing.max_delay(status)))
             .is_some_and(|(schedule, at)| is_late(schedule, at, now - goal.timeout))
     };
     states.iter().filter(is_overdue).map(|status| status.goal.clone()).collect()
@@ -89,12 +91,18 @@ pub(super) fn is_late(schedule: &cron::Schedule, evaluated_at: Timestamp, now: T
 pub(crate) async fn lost_lfs_examples(
     db: &Database,
     goals: &[GoalStatus],
-    codes: &BTreeMap<String, GoalHealthCode>,
+    codes: &BTreeMap<String, Severity>,
 ) -> Result<Vec<String>> {
-    let Some(status) = most_findings(goals, codes, GoalHealthCode::LfsLost) else {
+    let Some(status) = most_findings(goals, codes, Severity::LfsLost) else {
         return Ok(Vec::new());
     };
     trued_db::lfs::reported_repositories(db, &status.goal, MAX_NAMES).await
+}
+
+/// Returns the few owners that are the likeliest cause of a full disk.
+pub(crate) async fn growing_owners(db: &Database) -> Result<Vec<(String, ByteSize)>> {
+    const MAX_OWNERS: i64 = 3;
+    trued_db::owners::fastest_growing(db, MAX_OWNERS).await
 }
 
 /// Returns the strict rules that leave no destination for a copy of a last replica.

@@ -14,8 +14,7 @@ pub(super) fn goal_no_data(inputs: &HealthInputs<'_>) -> Option<Problem> {
     let message = format!("{names}: the population is empty but was not before");
     Some(Problem::new(
         message,
-        "check its population query (trued goal show NAME); if empty is correct: trued goal \
-         approve NAME --reason …",
+        "check the database for lost rows; if empty is correct: trued goal approve NAME --reason …",
     ))
 }
 

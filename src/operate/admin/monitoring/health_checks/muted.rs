@@ -5,7 +5,7 @@ use super::HealthInputs;
 use std::collections::BTreeMap;
 use trued_api_types::MutedCode;
 use trued_model::exception::Exception;
-use trued_model::goal::{GoalHealthCode, GoalState};
+use trued_model::goal::{GoalState, Severity};
 use trued_model::humanize::format_count;
 
 pub use trued_api_types::mutes::{UNMET, UNMUTABLE_CODES, goal, goal_mute_name};
@@ -28,9 +28,9 @@ pub fn find_mute(code: &str, exceptions: &[Exception]) -> Option<MutedCode> {
 pub fn is_goal_muted(
     goal: &str,
     exceptions: &[Exception],
-    codes: &BTreeMap<String, GoalHealthCode>,
+    codes: &BTreeMap<String, Severity>,
 ) -> bool {
-    codes.get(goal) == Some(&GoalHealthCode::Routine)
+    codes.get(goal) == Some(&Severity::Routine)
         || find_mute(&goal_mute_name(goal), exceptions).is_some()
 }
 

@@ -4,7 +4,7 @@
 //! edit that stops a goal from healing would also silence its warning.
 
 use super::{HealthInputs, Problem, goal_raising, summarize_names};
-use trued_model::goal::GoalHealthCode;
+use trued_model::goal::Severity;
 use trued_model::humanize::{format_count, format_number, pluralize};
 use trued_model::report::RepositoryGroup;
 
@@ -36,7 +36,7 @@ pub(super) fn last_replica(inputs: &HealthInputs<'_>) -> Option<Problem> {
 }
 
 pub(super) fn lfs_lost(inputs: &HealthInputs<'_>) -> Option<Problem> {
-    let status = goal_raising(inputs, GoalHealthCode::LfsLost)?;
+    let status = goal_raising(inputs, Severity::LfsLost)?;
     let message =
         repositories_having(status.findings, "lost LFS objects that no backup can restore");
     let is_partial = usize::try_from(status.findings).is_ok_and(|all| all > inputs.lost_lfs.len());

@@ -10,9 +10,9 @@ use trued_model::finding::{FindingState, STALLED_AFTER};
 use trued_model::report::RepositoryGroup;
 
 /// The codes that the built-in goals declare.
-static BUILTIN_CODES: LazyLock<BTreeMap<String, GoalHealthCode>> = LazyLock::new(|| {
+static BUILTIN_CODES: LazyLock<BTreeMap<String, Severity>> = LazyLock::new(|| {
     let goals = trued_goals::builtin::builtin_goals(trued_goals::SqlEngine::Sqlite).unwrap();
-    goals.into_iter().filter_map(|goal| Some((goal.name, goal.health?))).collect()
+    goals.into_iter().map(|goal| (goal.name, goal.severity)).collect()
 });
 
 static NO_REPOSITORIES: LazyLock<RepositoryCounts> = LazyLock::new(RepositoryCounts::default);
@@ -48,7 +48,7 @@ pub(crate) fn facts<'a>(
 ) -> HealthInputs<'a> {
     HealthInputs {
         goals,
-        goal_codes: &BUILTIN_CODES,
+        severities: &BUILTIN_CODES,
         grace: GracePeriods { fileserver: Duration::from_mins(30), rack: Duration::from_hours(1) },
         backlog,
         repositories: Some(&NO_REPOSITORIES),
@@ -64,6 +64,7 @@ pub(crate) fn facts<'a>(
         ahead_of_database: &[],
         lost_lfs: &[],
         confining_rules: &[],
+        growing_owners: &[],
         recent_pushes: RecentPushCounts::default(),
         failures: &[],
         saturated: &[],
@@ -434,13 +435,16 @@ fn overdue_depends_on_goal_schedule() {
 #[test]
 fn codes_follow_the_header_and_not_the_name() {
     let none = BacklogCounts::default();
-    let raising = || BUILTIN_CODES.iter().filter(|(_, code)| **code != GoalHealthCode::Routine);
-    assert_eq!(raising().count(), GoalHealthCode::ALL.len() - 1);
+    let raising = || BUILTIN_CODES.iter().filter(|(_, code)| code.is_health_code());
+    assert_eq!(
+        raising().count(),
+        Severity::ALL.iter().filter(|code| code.is_health_code()).count()
+    );
     for (original, code) in raising() {
-        let goal_codes = &BTreeMap::from([("renamed".to_owned(), *code)]);
+        let severities = &BTreeMap::from([("renamed".to_owned(), *code)]);
         let details = |name: &str| {
             let goals = [goal(name, GoalState::Unmet, 1)];
-            report(&HealthInputs { goal_codes, ..facts(&goals, &none, &[]) }).details
+            report(&HealthInputs { severities, ..facts(&goals, &none, &[]) }).details
         };
         let raised = details("renamed").remove(0);
         assert!(raised.code == code.as_str() && raised.hint.contains(" renamed"), "{raised:?}");

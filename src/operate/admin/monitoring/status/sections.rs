@@ -17,7 +17,7 @@ use trued_model::circuit_breaker::CircuitBreaker;
 use trued_model::finding::FindingState;
 use trued_model::fleet::{Fileserver, Health};
 use trued_model::forecast::Forecast;
-use trued_model::goal::GoalHealthCode;
+use trued_model::goal::Severity;
 use trued_model::humanize::percent;
 use trued_model::report::{TrafficGroup, TrafficSort};
 use trued_model::{Millis, Timestamp};
@@ -102,10 +102,10 @@ pub(super) fn breaker_status(
 
 pub(super) fn backlog_summary(
     counts: &BacklogCounts,
-    goal_codes: &BTreeMap<String, GoalHealthCode>,
+    severities: &BTreeMap<String, Severity>,
     now: Timestamp,
 ) -> BacklogSummary {
-    let is_routine = |goal: &str| goal_codes.get(goal) == Some(&GoalHealthCode::Routine);
+    let is_routine = |goal: &str| severities.get(goal) == Some(&Severity::Routine);
     let routine = counts.goals.iter().filter(|entry| is_routine(&entry.goal));
     BacklogSummary {
         routine: routine.map(|entry| entry.count).sum(),

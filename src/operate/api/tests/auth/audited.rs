@@ -20,13 +20,14 @@ const REASON: &str = "because";
 /// Non-`GET` routes that change nothing: they check, preview, compare or trigger an early
 /// evaluation. An LFS upload only adds content, and is part of an import or restore that is
 /// audited. A fork needs agents, so `tests/it/commands.rs` checks its entry.
-const UNAUDITED_ROUTES: [&str; 8] = [
+const UNAUDITED_ROUTES: [&str; 9] = [
     "/repositories/{name}/forks",
     "/repositories/{name}/lfs-objects",
     "/repositories/{name}/lfs-objects/missing",
     "/goals/check",
     "/goals/evaluate",
     "/plan",
+    "/sql",
     "/mirrors/{name}/sync",
     "/repositories/{name}/compare",
 ];
@@ -146,11 +147,10 @@ pub(super) async fn record_push(fixture: &ApiFixture, repository: RepositoryId) 
 }
 
 async fn change_repositories(checker: &mut AuditChecker) {
-    let text = "-- goal: checked\n-- summary: C.\n-- subject: replica\n-- repair: scrub\n\
+    let text = "-- summary: C.\n-- repair: scrub\n\
                 SELECT repository_id, fileserver_id FROM replicas WHERE scrubbed_at = 0;\n";
-    let purging =
-        text.replace("checked", "pruned").replace("repair: scrub", "repair: purge-unreachable");
-    let goals = [checker.fixture.parse(text), checker.fixture.parse(&purging)];
+    let purging = text.replace("repair: scrub", "repair: purge-unreachable");
+    let goals = [checker.fixture.parse("checked", text), checker.fixture.parse("pruned", &purging)];
     let admin = &mut checker.fixture.api.admin;
     admin.definitions = fixed_goals(&goals.each_ref());
     trued_db::backups::publish_store(&admin.db, Some("/backups")).await.unwrap();
@@ -297,6 +297,7 @@ async fn change_backlog(checker: &mut AuditChecker) {
         write_lock: false,
         path: None,
         factor_change: None,
+        moved_from: None,
         program: None,
     };
     let attempt = attempts::enqueue(db, &[(finding, plan)]).await.unwrap()[0].0.to_string();

@@ -161,6 +161,7 @@ mod tests {
         GoalSummary {
             group: trued_api_types::GoalGroup::Own,
             no_subjects: false,
+            slowed_to_ms: None,
             name: "a".into(),
             state,
             findings: 0,
@@ -168,7 +169,7 @@ mod tests {
             evaluated_at: None,
             duration_ms: None,
             error: None,
-            health: None,
+            severity: None,
             paused: None,
         }
     }

@@ -210,6 +210,7 @@ fn missing_case_message(fixture: &Fixture, kind: SubjectKind) -> Option<String> 
             "expect = [\"p@a\"], where p is a repository and a is a fileserver in the case"
         }
         SubjectKind::Fileserver => "expect = [\"a\"], where a is a fileserver in the case",
+        SubjectKind::Owner => "expect = [\"acme\"], where the case has a repository acme/p",
         SubjectKind::Key => "expect = [\"…\"], with a key that the goal returns",
     };
     Some(format!("the fixture needs a [[case]] with a violation: {example}"))

@@ -12,7 +12,6 @@ use serde::Serialize;
 use std::path::Path;
 use trued_api_types::{CheckGoal, CheckGoalRequest};
 use trued_goals::builtin::write_new;
-use trued_goals::header;
 use trued_goals::template::GoalTemplate;
 use trued_model::goal::SubjectKind;
 use trued_model::goal_check::LintWarning;
@@ -43,8 +42,10 @@ struct NewFile<'a> {
 
 pub async fn run(global: &GlobalArgs, name: &str, args: &NewGoalArgs) -> anyhow::Result<Exit> {
     let template = GoalTemplate::new(name, args.subject).ok_or_else(|| {
-        CliError::usage("there is no template for goals about keys; write the goal by hand")
-            .hint("see the `subject: key` example in docs/how-to/write-a-goal.md")
+        CliError::usage(
+            "there is no template for goals about keys or owners; write the goal by hand",
+        )
+        .hint("see docs/how-to/write-a-goal.md")
     })?;
     let files::NewGoalPaths { file, fixture } =
         files::paths_for_new_goal(&files::editable_directory(global), name)?;
@@ -73,33 +74,20 @@ pub async fn run(global: &GlobalArgs, name: &str, args: &NewGoalArgs) -> anyhow:
     };
     output::print_value(global.output, &outcome, || render(&outcome))?;
     if outcome.written && global.output == OutputFormat::Table {
-        eprintln!("{}", next_steps(global, name, &template.goal));
+        eprintln!("{}", next_steps(global, name));
     }
     Ok(Exit::Done)
 }
 
-/// Formats the next steps. `goal` is the text of the goal file.
-fn next_steps(global: &GlobalArgs, name: &str, goal: &str) -> String {
+fn next_steps(global: &GlobalArgs, name: &str) -> String {
     let [test, evaluate] =
         ["test", "evaluate"].map(|verb| command(global, &format!("goal {verb} {name}")));
     format!(
         "Edit the condition and the fixture, then run `{test}`.\n\
          `trued up` applies its own directory; elsewhere, run `trued apply DIR`.\n\
-         The goal is evaluated as soon as it is loaded, and then {}.\n\
-         `{evaluate}` evaluates it now.",
-        describe_schedule(goal)
+         The goal is evaluated as soon as it is loaded, and then on the default schedule.\n\
+         `{evaluate}` evaluates it now."
     )
-}
-
-fn describe_schedule(text: &str) -> String {
-    let lines = header::read(text).map(|header| header.lines).unwrap_or_default();
-    match lines.iter().find(|line| line.key == "schedule") {
-        // A generated goal has its own schedule only if it scans a table that grows with the fleet.
-        Some(line) => {
-            format!("nightly: `{}` (UTC; at most once an hour for a large table)", line.value)
-        }
-        None => "on the default schedule".to_owned(),
-    }
 }
 
 fn write(path: &Path, text: &str) -> anyhow::Result<()> {
@@ -126,25 +114,12 @@ mod tests {
     fn next_steps_end_with_evaluate_command() {
         let arguments =
             Arguments::try_parse_from(["trued", "--data", "/srv/d", "goal", "list"]).unwrap();
-        let text = "-- goal: disks-have-room\n-- schedule:    0 15 3 * * *\nSELECT 1\n";
-        let message = next_steps(&arguments.global, "disks-have-room", text);
+        let message = next_steps(&arguments.global, "disks-have-room");
         assert!(
             message.ends_with(
                 "\n`trued --data /srv/d goal evaluate disks-have-room` evaluates it now."
             ),
             "{message}"
-        );
-        let nightly =
-            "as soon as it is loaded, and then nightly: `0 15 3 * * *` (UTC; at most once an hour";
-        assert!(message.contains(nightly) && message.lines().count() == 4, "{message}");
-        let default_message = next_steps(
-            &arguments.global,
-            "disks-have-room",
-            "-- goal: disks-have-room\nSELECT 1\n",
-        );
-        assert!(
-            default_message.contains("and then on the default schedule.\n"),
-            "{default_message}"
         );
     }
 }

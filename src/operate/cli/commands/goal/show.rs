@@ -114,14 +114,23 @@ fn render(goal: &GoalDetails, now: Timestamp) -> String {
         format!("evaluated {}", format_optional_timestamp(goal.row.evaluated_at, now)),
         format!("subject   {}", goal.subject.clone().unwrap_or_else(dash)),
         format!("repair    {}", goal.repair.as_deref().unwrap_or("none")),
-        format!("severity  {}", goal.severity.map_or("-", Severity::as_str)),
+        format!("severity  {}", goal.row.severity.map_or("-", Severity::as_str)),
         format!("schedule  {}", goal.schedule.as_deref().unwrap_or(&default_schedule)),
         format!("origin    {}", goal.origin),
         format!("file      {}", goal.path.clone().unwrap_or_else(dash)),
     ];
 
+    if let Some(interval) = goal.row.slowed_to_ms {
+        let interval = format_duration(interval.to_duration());
+        lines.push(format!("pace      runs less often, every {interval}: its query is expensive"));
+    }
     lines.extend(goal.window.iter().map(|window| format!("window    {window}")));
-    lines.extend(goal.population.iter().map(|population| format!("covers    {population}")));
+    for (key, value) in &goal.derived {
+        match lines.iter_mut().find(|line| line.starts_with(key.as_str())) {
+            Some(line) => *line = format!("{key:<9} {value} (derived)"),
+            None => lines.push(format!("{key:<9} {value} (derived)")),
+        }
+    }
     for param in &goal.params {
         lines.push(format!("param     {}", format_effective_param(param, &goal.settings)));
     }
@@ -170,6 +179,7 @@ mod tests {
         GoalSummary {
             group: GoalGroup::Own,
             no_subjects: false,
+            slowed_to_ms: None,
             name: name.into(),
             state: GoalState::Unknown,
             findings: 0,
@@ -177,7 +187,7 @@ mod tests {
             evaluated_at: None,
             duration_ms: None,
             error,
-            health: None,
+            severity: None,
             paused: None,
         }
     }
@@ -193,6 +203,18 @@ mod tests {
         let expected = "schedule  0 */2 * * * *, the default\norigin    overridden\n\
                         file      goals/a.sql\nERROR     timed out";
         assert!(shown.contains(expected), "{shown}");
+    }
+
+    #[test]
+    fn marks_derived_values() {
+        let mut json = serde_json::to_value(goal("a", None)).unwrap();
+        json["failures"] = 0.into();
+        json["origin"] = "operator".into();
+        json["repair"] = "scrub".into();
+        json["derived"] = serde_json::json!({"subject": "replica", "timeout": "30s"});
+        let shown = render(&serde_json::from_value(json).unwrap(), Timestamp::EPOCH);
+        assert!(shown.contains("\nsubject   replica (derived)\nrepair    scrub\n"), "{shown}");
+        assert!(shown.ends_with("\ntimeout   30s (derived)"), "{shown}");
     }
 
     #[test]

@@ -108,9 +108,10 @@ struct ImportSession<'a> {
     labels: &'a Labels,
     change: &'a ChangeArgs,
     skip_lfs: bool,
+    is_restore: bool,
 }
 
-/// Imports local repositories for another command. They share its connections to the agents.
+/// Imports local repositories for a restore. They share its connections to the agents.
 pub(crate) struct LocalImporter {
     client: ApiClient,
     importer: Importer,
@@ -133,8 +134,16 @@ impl LocalImporter {
         change: &ChangeArgs,
     ) -> anyhow::Result<()> {
         let Self { client, importer, git } = self;
-        let session =
-            ImportSession { client, importer, git, replicas, labels, change, skip_lfs: true };
+        let session = ImportSession {
+            client,
+            importer,
+            git,
+            replicas,
+            labels,
+            change,
+            skip_lfs: true,
+            is_restore: true,
+        };
         session.import_path(path, name, None).await?;
         Ok(())
     }
@@ -177,6 +186,7 @@ async fn import_all(
         labels: &labels,
         change: &args.change,
         skip_lfs: args.skip_lfs,
+        is_restore: false,
     };
     let access = if urls.is_empty() { None } else { Some(RemoteAccess::new(global, args, git)?) };
     let collisions = find::name_collisions(&named);
@@ -339,6 +349,7 @@ pub(crate) async fn create_empty(
         labels,
         client_key: importer.public_key(),
         full: Vec::new(),
+        is_restore: false,
         dry_run: change.dry_run,
     };
     let mut plan = client.call_with(PlanImport, &request).await?;
@@ -443,6 +454,7 @@ impl ImportSession<'_> {
             labels: self.labels.clone(),
             client_key: self.importer.public_key(),
             full: Vec::new(),
+            is_restore: self.is_restore,
             dry_run: self.change.dry_run,
         };
         let mut plan = self.client.call_with(PlanImport, &request).await?;
@@ -538,6 +550,7 @@ impl ImportSession<'_> {
                 let query = PopulateQuery {
                     object_format: content.format,
                     refs: content.text.len(),
+                    is_restore: self.is_restore,
                     reason: self.change.reason.clone(),
                 };
                 self.client

@@ -6,7 +6,7 @@ use trued_api_types::{
 };
 use trued_model::exception::{Effect, Exception};
 use trued_model::fleet::{Health, Intent};
-use trued_model::goal::GoalHealthCode;
+use trued_model::goal::Severity;
 use trued_model::grant::Role;
 use trued_model::labels::Labels;
 use trued_model::report::{RepositoryCounts, RepositoryGroup};
@@ -19,6 +19,7 @@ fn status() -> FleetStatus {
     let goal = |name: &str, state, findings, error: Option<&str>| GoalSummary {
         group: trued_api_types::GoalGroup::Own,
         no_subjects: false,
+        slowed_to_ms: None,
         name: name.into(),
         state,
         findings,
@@ -26,7 +27,7 @@ fn status() -> FleetStatus {
         evaluated_at: Some(Timestamp::from_secs(1)),
         duration_ms: Some(Millis(2)),
         error: error.map(Into::into),
-        health: None,
+        severity: None,
         paused: None,
     };
     let server = |name: &str, health, counts| FileserverSummary {
@@ -270,7 +271,7 @@ fn warning_without_code_names_its_goals() {
     let causes = " ago\n  unmet goals: replicas-match\n  unknown goals: replicas-suffice\nUP ";
     assert!(text.contains(causes), "{text}");
     report.goals.truncate(2);
-    report.goals[1].health = Some(GoalHealthCode::Routine);
+    report.goals[1].severity = Some(Severity::Routine);
     assert!(
         render(&report, Timestamp::from_secs(39)).contains(" ago\nUP "),
         "routine work is no cause"
@@ -281,7 +282,7 @@ fn warning_without_code_names_its_goals() {
 fn routine_work_is_collapsed_and_exits_with_zero() {
     let mut report = status();
     report.goals.truncate(2);
-    report.goals[1].health = Some(GoalHealthCode::Routine);
+    report.goals[1].severity = Some(Severity::Routine);
     report.backlog.routine = 3;
     report.health.level = HealthLevel::Ok;
     let text = render(&report, Timestamp::from_secs(39));
@@ -460,12 +461,15 @@ fn json_format_is_stable() {
         r#""max_utilization":25},"traffic":{"period_ms":120000,"requests":400,"bytes":600,"#,
         r#""cache_hits":100,"shed":0,"pushes":8},"revision":0,"revision_is_new":false,"#,
         r#""goals":[{"name":"racks-differ","group":"own","state":"met","#,
-        r#""findings":0,"is_lower_bound":false,"evaluated_at":1000,"duration_ms":2,"error":null},"#,
+        r#""findings":0,"is_lower_bound":false,"evaluated_at":1000,"duration_ms":2,"error":null,"#,
+        r#""severity":null},"#,
         r#"{"name":"replicas-match","group":"own","state":"unmet","findings":3,"#,
-        r#""is_lower_bound":true,"evaluated_at":1000,"duration_ms":2,"error":null},"#,
+        r#""is_lower_bound":true,"evaluated_at":1000,"duration_ms":2,"error":null,"#,
+        r#""severity":null},"#,
         r#"{"name":"replicas-suffice","group":"own","#,
         r#""state":"unknown","findings":0,"is_lower_bound":false,"evaluated_at":1000,"#,
-        r#""duration_ms":2,"error":"timeout 30s"}],"backlog":{"total":3,"waiting":1,"ready":0,"#,
+        r#""duration_ms":2,"error":"timeout 30s","#,
+        r#""severity":null}],"backlog":{"total":3,"waiting":1,"ready":0,"#,
         r#""running":2,"held":0,"stuck":0,"routine":0,"oldest_seconds":70},"forecasts":[],"#,
         r#""fileservers":[{"name":"fs-1","rack":"rack-1","intent":"serve","health":"online","#,
         r#""counts_for_replication":true,"replicas":1200,"disk_used":1,"disk_free":2,"#,
@@ -536,8 +540,8 @@ fn long_error_does_not_hide_the_next() {
 #[test]
 fn goal_with_a_health_code_is_listed_and_suggested_first() {
     let mut report = status();
-    let health = Some(GoalHealthCode::LfsLost);
-    report.goals[2] = GoalSummary { name: "urgent".into(), health, ..report.goals[1].clone() };
+    let severity = Some(Severity::LfsLost);
+    report.goals[2] = GoalSummary { name: "urgent".into(), severity, ..report.goals[1].clone() };
     let text = render(&report, Timestamp::from_secs(39));
     assert!(text.find("urgent is").unwrap() < text.find("replicas-match is").unwrap(), "{text}");
     assert!(text.contains("goal run urgent"), "{text}");
@@ -559,4 +563,13 @@ async fn waits_for_first_evaluations_but_not_for_failed_or_overdue_ones() {
         after_first_evaluations(fetch).await.unwrap();
         assert_eq!(requests.get(), expected);
     }
+}
+
+#[test]
+fn expensive_goal_is_listed_even_if_met() {
+    let mut status = status();
+    status.goals.retain(|goal| goal.state == GoalState::Met);
+    status.goals[0].slowed_to_ms = Some(Millis(600_000));
+    let text = render(&status, Timestamp::from_secs(2));
+    assert!(text.contains("is met; its query is expensive"), "{text}");
 }

@@ -36,8 +36,8 @@ impl Fixture {
 
     async fn activate_kind(&self, kind: &str, mode: &str, condition: &str) {
         let text = format!(
-            "-- goal: rule\n-- summary: A rule.\n-- kind: {kind}\n-- subject: replica\n\
-             -- repair: relocate\n-- mode: {mode}\n\n\
+            "-- summary: A rule.\n-- kind: {kind}\n\
+             -- mode: {mode}\n\n\
              SELECT repository_id, fileserver_id FROM placements WHERE {condition}\n"
         );
         self.fleet.write_goal("rule", &text);
@@ -130,7 +130,7 @@ async fn failed_rule_backs_off_and_blocks_no_finding() {
 #[tokio::test]
 async fn unparsable_rule_counts_as_failed() {
     let mut fixture = Fixture::new().await;
-    fixture.fleet.write_goal("plain", "-- goal: plain\n-- future-key: 1\n");
+    fixture.fleet.write_goal("plain", "-- future-key: 1\n");
     fixture.activate("repair\n-- future-key: 1", "fileserver = 'fs-2'").await;
     let error = fixture.round(1).unwrap().unwrap_err();
     assert!(error.contains("rule.sql"), "{error}");

@@ -6,7 +6,7 @@ use trued_db::maintenance_leases;
 use super::*;
 
 /// Creates a fleet in which fileservers n, n + 3 and n + 6 share a zone.
-async fn three_zones(servers: u8, repositories: usize) -> Fleet {
+pub(super) async fn three_zones(servers: u8, repositories: usize) -> Fleet {
     let fleet = fleet(servers, repositories).await;
     for index in 0..servers {
         let racks = [format!("rack-{}", index + 1)];

@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use trued_model::Timestamp;
 use trued_model::id::RepositoryId;
 use trued_model::labels::LabelChange;
-use trued_model::published::PUBLISHED;
+use trued_model::published;
 
 use super::new_repository::{bind, schema};
 use crate::session::GoalError;
@@ -66,6 +66,7 @@ impl Assumption<'_> {
         let schema = schema(engine);
         let mut statement = Statement::written(rule, now)?;
         let mut name_column = "repository".to_owned();
+        let mut owner_column = "owner".to_owned();
         let mut zone_column = "zone".to_owned();
         let (table, rows) = match self {
             Self::FileserverLabels { ids, change } => {
@@ -85,11 +86,13 @@ impl Assumption<'_> {
             Self::Name { id: RepositoryId(id), name } => {
                 check_is_predictable(rule)?;
                 name_column = bind(&mut statement, name);
+                owner_column = bind(&mut statement, published::owner_of(name));
                 // A rule that reads another column fails, so its result is unknown, not wrong.
                 let rows = format!(
                     r"SELECT id, kind, object_format, bytes, replication_factor, version, parent_id,
                              created_at, last_pushed_at, last_read_at, last_used_at,
                              CASE WHEN id = {id} THEN {name_column} ELSE name END AS name,
+                             CASE WHEN id = {id} THEN {owner_column} ELSE owner END AS owner,
                              CASE WHEN id <> {id} THEN removed_at END AS removed_at
                         FROM {schema}repositories"
                 );
@@ -97,9 +100,9 @@ impl Assumption<'_> {
             }
         };
         let placements = format!(
-            r"SELECT repository_id, {name_column} AS repository, bytes, replication_factor,
-                     fileserver_id, fileserver, rack, {zone_column} AS zone, created_at,
-                     last_pushed_at, last_read_at, last_used_at
+            r"SELECT repository_id, {name_column} AS repository, {owner_column} AS owner, parent_id,
+                     bytes, replication_factor, fileserver_id, fileserver, rack,
+                     {zone_column} AS zone, created_at, last_pushed_at, last_read_at, last_used_at
                 FROM possible_placements
                 {filter}"
         );
@@ -109,7 +112,7 @@ impl Assumption<'_> {
 
 /// A view keeps reading the real tables, whatever replaces them in the statement.
 fn check_is_predictable(rule: &Goal) -> Result<(), GoalError> {
-    match PUBLISHED.iter().find(|name| rule.reads(name) && !PREDICTABLE.contains(name)) {
+    match published::names().find(|name| rule.reads(name) && !PREDICTABLE.contains(name)) {
         Some(name) => Err(GoalError::unavailable(format!("it reads {name}"))),
         None => Ok(()),
     }

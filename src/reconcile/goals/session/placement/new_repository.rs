@@ -3,63 +3,135 @@
 //! Sessions are read-only, so nothing is inserted. Instead, common table expressions replace the
 //! relations that the rule reads. The name and the labels are untrusted, and always bound.
 
+use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
 use trued_model::Timestamp;
-use trued_model::id::RepositoryId;
-use trued_model::placement::NewRepository;
+use trued_model::id::{FileserverId, RepositoryId};
+use trued_model::placement::{NewRepository, Shift};
+use trued_model::published::owner_of;
 
-use crate::session::GoalError;
-use crate::session::statement::Statement;
+use super::trial;
+use crate::session::statement::{MAX_FLEET_ROWS, Snapshot, Statement};
+use crate::session::{GoalError, GoalEvaluator};
 use crate::value::ParamValue;
 use crate::{Goal, SqlEngine};
 
 /// The repository has no ID yet. Real ones are positive.
 pub(super) const ID: RepositoryId = RepositoryId(0);
 
-/// Returns the statement that lists each `fileserver_id` that the rule forbids.
-pub(super) fn statement(
+/// The columns of `repositories` that are known at creation. A rule that reads another one fails.
+const KNOWN_COLUMNS: &str = "id, name, owner, kind, object_format, bytes, replication_factor, \
+    version, created_at, last_used_at, parent_id, last_pushed_at, last_read_at, removed_at";
+
+impl GoalEvaluator {
+    /// Rejects a valid strict rule that would fail for a new repository, and so refuse every
+    /// creation. Executes no query of the rule.
+    pub(crate) async fn check_known_columns(&self, rule: &Goal) -> Result<(), GoalError> {
+        let schema = schema(self.engine());
+        let prefix = format!(
+            r"WITH repositories AS (SELECT {KNOWN_COLUMNS} FROM {schema}repositories)
+              SELECT *
+                FROM ("
+        );
+        let mut narrowed = rule.clone();
+        narrowed.query.surround(&prefix, ") AS narrowed");
+        match self.checked_columns(&narrowed).await {
+            Err(error) if error.is_definition_error => {
+                let message = format!(
+                    "a strict rule must hold from a repository's creation, when only these \
+                     columns of `repositories` are known: {KNOWN_COLUMNS}; use a label instead"
+                );
+                Err(GoalError::definition(rule.format_error(rule.query.file_offset(0), message)))
+            }
+            checked => checked.map(drop),
+        }
+    }
+}
+
+/// Returns the fileservers that the rule forbids for the repository.
+///
+/// A relational rule sees it on all of them at once, beside the real placements. That is right if
+/// the rule compares it with other repositories, but not if it compares its replicas with each
+/// other. So the answer counts only if a forbidden replica is also forbidden on its own.
+pub(super) async fn forbidden<S: Snapshot>(
+    snapshot: &mut S,
     rule: &Goal,
     repository: &NewRepository,
+    now: Timestamp,
+) -> Result<BTreeSet<FileserverId>, S::Error> {
+    let placed_on = |ids: &BTreeSet<_>| statement(rule, repository, ids, now, S::ENGINE);
+    if !rule.is_relational() {
+        return read_ids(snapshot, rule, &placed_on(&BTreeSet::new())?).await;
+    }
+    let all = r"SELECT id AS fileserver_id
+                  FROM fileservers";
+    let all = read_ids(snapshot, rule, &Statement::internal(all, Vec::new())).await?;
+    let forbidden = read_ids(snapshot, rule, &placed_on(&all)?).await?;
+    let Some(&one) = forbidden.last() else { return Ok(forbidden) };
+    let alone = read_ids(snapshot, rule, &placed_on(&BTreeSet::from([one]))?).await?;
+    Ok(if alone.is_empty() { alone } else { forbidden })
+}
+
+async fn read_ids<S: Snapshot>(
+    snapshot: &mut S,
+    rule: &Goal,
+    statement: &Statement,
+) -> Result<BTreeSet<FileserverId>, S::Error> {
+    let table = snapshot.read(rule, statement, MAX_FLEET_ROWS).await?;
+    Ok(table.rows().filter_map(|row| row.integer("fileserver_id")).map(FileserverId).collect())
+}
+
+/// Returns the statement that lists each `fileserver_id` that the rule reports. A relational rule
+/// sees the repository on `fileservers`, and a row rule on all.
+fn statement(
+    rule: &Goal,
+    repository: &NewRepository,
+    fileservers: &BTreeSet<FileserverId>,
     now: Timestamp,
     engine: SqlEngine,
 ) -> Result<Statement, GoalError> {
     let mut statement = Statement::written(rule, now)?;
     let id = integer(ID.0);
     let name = bind(&mut statement, &repository.name);
+    let owner = bind(&mut statement, owner_of(&repository.name));
     let bytes = integer(repository.bytes.as_u64());
     let factor = integer(repository.replication_factor);
     let now = integer(now.as_millis());
     let never = integer("NULL");
     let schema = schema(engine);
+    let object_format = bind(&mut statement, &repository.object_format.to_string());
+    let parent = repository.parent_id.map_or_else(|| never.clone(), |parent| integer(parent.0));
 
-    let placements = format!(
-        r"SELECT {id} AS repository_id, {name} AS repository, {bytes} AS bytes,
-                 {factor} AS replication_factor, f.id AS fileserver_id, f.name AS fileserver,
-                 k.name AS rack, k.zone, {now} AS created_at, {never} AS last_pushed_at,
-                 {never} AS last_read_at, {now} AS last_used_at
-            FROM fileservers f
-            JOIN racks k ON k.id = f.rack_id"
+    let new = format!(
+        r"SELECT {id} AS id, {name} AS name, {owner} AS owner, CAST('repository' AS TEXT) AS kind,
+                 {object_format} AS object_format, {bytes} AS bytes,
+                 {factor} AS replication_factor, CAST(1 AS BIGINT) AS version,
+                 {now} AS created_at, {now} AS last_used_at, {parent} AS parent_id,
+                 {never} AS last_pushed_at, {never} AS last_read_at, {never} AS removed_at"
     );
-    statement = statement.replace_view("placements", &placements);
-
     // The other repositories stay visible, because a rule may compare the new one with them.
+    // SQLite uses indexes in a union only if each part has a FROM clause.
+    let all = format!(
+        r"SELECT {KNOWN_COLUMNS}
+            FROM {schema}repositories
+           UNION ALL
+          {new}
+            FROM (SELECT 1) AS one"
+    );
+
     if rule.reads("repositories") {
-        let object_format = bind(&mut statement, &repository.object_format.to_string());
-        // The join adds all remaining columns, which are NULL for the new repository. It can only
-        // be on columns that are never NULL.
-        let repositories = format!(
-            r"SELECT *
-                FROM (SELECT id, name, kind, object_format, bytes, replication_factor, version,
-                             created_at, last_used_at
-                        FROM {schema}repositories
-                       UNION ALL
-                      SELECT {id}, {name}, CAST('repository' AS TEXT), {object_format}, {bytes},
-                             {factor}, CAST(1 AS BIGINT), {now}, {now}) AS known
-             NATURAL LEFT JOIN {schema}repositories"
-        );
-        statement = statement.replace_view("repositories", &repositories);
+        statement = statement.replace_view("repositories", &all);
     }
+
+    let placements = if rule.is_relational() {
+        let add = |to: &FileserverId| Shift { repository: ID, from: None, to: Some(*to) };
+        let shifts: Vec<_> = fileservers.iter().map(add).collect();
+        trial::placements(&format!("({all})"), &shifts, engine)
+    } else {
+        trial::everywhere(&format!("({new})"))
+    };
+    statement = statement.replace_view("placements", &placements);
 
     if rule.reads("repository_labels") && !repository.labels.is_empty() {
         let mut labels = format!("SELECT repository_id, key, value FROM {schema}repository_labels");
@@ -71,8 +143,10 @@ pub(super) fn statement(
         statement = statement.replace_view("repository_labels", &labels);
     }
 
+    // With DISTINCT, SQLite would read the union of all repositories in full.
+    let distinct = if rule.is_relational() { "" } else { "DISTINCT" };
     Ok(statement.wrap(
-        "SELECT DISTINCT CAST(fileserver_id AS BIGINT) AS fileserver_id FROM",
+        &format!("SELECT {distinct} CAST(fileserver_id AS BIGINT) AS fileserver_id FROM"),
         &format!("WHERE repository_id = {}", ID.0),
     ))
 }

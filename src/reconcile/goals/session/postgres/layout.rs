@@ -37,10 +37,12 @@ impl Encoding {
     }
 
     fn select_expression(self, column: &str) -> String {
+        // A longer value fails its row anyway, so the server need not send up to a gigabyte of it.
+        let length = MAX_ROW_BYTES + 1;
         match self {
             Self::Integer => format!("CAST({column} AS BIGINT)"),
-            Self::Text => format!("CAST({column} AS TEXT)"),
-            Self::Json => format!("CAST(to_json({column}) AS TEXT)"),
+            Self::Text => format!("left({column}, {length})"),
+            Self::Json => format!("left(CAST(to_json({column}) AS TEXT), {length})"),
         }
     }
 
@@ -82,6 +84,10 @@ impl RowLayout {
         ))
     }
 
+    pub fn names(&self) -> Vec<String> {
+        self.0.iter().map(|(name, _)| name.clone()).collect()
+    }
+
     /// Builds the statement that returns the query's rows in this layout. Columns are selected by
     /// position, because their names are untrusted.
     pub fn statement(&self, label: &str, query: &str) -> WrappedQuery {
@@ -98,9 +104,8 @@ impl RowLayout {
 
     /// Decodes a row of that statement, or returns an error message.
     pub fn cells(&self, row: &PgRow) -> Result<Cells<'_>, String> {
-        let bytes = row_size(row);
-        if bytes > MAX_ROW_BYTES {
-            let message = format!("{bytes} bytes exceed the limit of {MAX_ROW_BYTES}");
+        if row_size(row) > MAX_ROW_BYTES {
+            let message = format!("its values exceed the limit of {MAX_ROW_BYTES} bytes");
             return Err(sqlstate::message(
                 &message,
                 LIMIT,

@@ -7,8 +7,8 @@ use trued_model::Timestamp;
 use trued_model::goal_check::QueryPlan;
 
 use super::{
-    BackendHandle, PgConnector, SessionError, arguments, bindings, close, dummy_subject,
-    dynamic_sql, explain_error, open, tune_planner,
+    BackendHandle, PgConnector, SessionError, arguments, close, dynamic_sql, explain_error, open,
+    tune_planner,
 };
 use crate::session::plan::{LARGE_ROW_COUNT, LARGE_TABLES, recheck_query, table_scans};
 use crate::session::statement::Statement;
@@ -33,9 +33,7 @@ pub async fn plan(
             close(connection).await;
             Ok(plan)
         }
-        Err(failed) => {
-            Err(explain_error(connection, goal, &goal.query, failed, CHECK_TIMEOUT).await)
-        }
+        Err(failed) => Err(explain_error(connection, goal, failed, CHECK_TIMEOUT).await),
     }
 }
 
@@ -76,13 +74,6 @@ async fn read_plan(connection: &mut PgConnection, goal: &Goal) -> Result<QueryPl
     };
     scans.extend(full_scans(&actual, &partial_indexes).into_iter().filter(is_large));
 
-    let mut population_scans = Vec::new();
-    if let Some(query) = goal.population_query() {
-        let values = bindings(goal, query, Timestamp::EPOCH, &dummy_subject(goal))?;
-        let plan = explain_json(connection, &query.text, &values).await?;
-        population_scans = large_table_scans(&plan, &partial_indexes);
-    }
-
     let mut recheck_scans = Vec::new();
     if let Some(recheck) = recheck_query(goal)? {
         // This lasts until the transaction ends, so the recheck is planned last.
@@ -95,7 +86,6 @@ async fn read_plan(connection: &mut PgConnection, goal: &Goal) -> Result<QueryPl
         lines,
         cost,
         scans: table_scans(scans, &counters),
-        population_scans: table_scans(population_scans, &counters),
         recheck_scans: table_scans(recheck_scans, &counters),
     })
 }

@@ -7,10 +7,7 @@ use sqlx::Row as _;
 use trued_model::Timestamp;
 use trued_model::goal_check::QueryPlan;
 
-use super::{
-    Session, SessionError, SqliteConnector, arguments, bindings, dummy_subject, dynamic_sql,
-    explain_error,
-};
+use super::{Session, SessionError, SqliteConnector, arguments, dynamic_sql, explain_error};
 use crate::session::plan::{LARGE_TABLES, recheck_query, table_scans};
 use crate::session::statement::Statement;
 use crate::session::{CHECK_TIMEOUT, GoalError};
@@ -23,7 +20,7 @@ pub async fn plan(connector: &SqliteConnector, goal: &Goal) -> Result<QueryPlan,
         Ok(plan) => Ok(plan),
         Err(SessionError::Problem(problem)) => Err(problem),
         Err(SessionError::Sql(error)) => {
-            Err(explain_error(&mut session, goal, &goal.query, error, CHECK_TIMEOUT).await)
+            Err(explain_error(&mut session, goal, error, CHECK_TIMEOUT).await)
         }
     }
 }
@@ -34,13 +31,6 @@ async fn read_plan(session: &mut Session, goal: &Goal) -> Result<QueryPlan, Sess
     let lines = plan_lines(session, &query, &values).await?;
 
     let tables = full_scans(session, &query, &values).await?;
-    let by_population = match goal.population_query() {
-        Some(query) => {
-            let values = bindings(goal, query, Timestamp::EPOCH, &dummy_subject(goal))?;
-            full_scans(session, &query.text, &values).await?
-        }
-        None => Vec::new(),
-    };
     let by_recheck = match recheck_query(goal)? {
         Some(Statement { text, values, .. }) => full_scans(session, &text, &values).await?,
         None => Vec::new(),
@@ -53,15 +43,8 @@ async fn read_plan(session: &mut Session, goal: &Goal) -> Result<QueryPlan, Sess
     )
     .fetch_all(&mut session.connection)
     .await?;
-    let population_scans = table_scans(by_population, &counters);
     let recheck_scans = table_scans(by_recheck, &counters);
-    Ok(QueryPlan {
-        lines,
-        cost: None,
-        scans: table_scans(tables, &counters),
-        population_scans,
-        recheck_scans,
-    })
+    Ok(QueryPlan { lines, cost: None, scans: table_scans(tables, &counters), recheck_scans })
 }
 
 /// Returns the readable plan, with each step indented below its parent.

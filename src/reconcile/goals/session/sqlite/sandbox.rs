@@ -17,7 +17,7 @@ use crate::sqlstate::{self, FORBIDDEN, READ_ONLY};
 /// Maximum number of queries in [`AcceptedQueries`].
 const MAX_ACCEPTED: usize = 256;
 
-const SCHEMA_HINT: &str = "use the tables in docs/reference/schema.md";
+const SCHEMA_HINT: &str = "use the views that `trued sql` lists";
 
 /// Opcodes that write or otherwise act on the file.
 const WRITE_OPCODES: [&str; 14] = [
@@ -61,20 +61,20 @@ impl SandboxViolation {
 pub struct AcceptedQueries(Mutex<BTreeMap<String, i64>>);
 
 impl AcceptedQueries {
-    /// Returns the reason a query may not run, if any. `published` lists the readable tables.
+    /// Returns the reason a query may not run, if any.
     /// An accepted query is inspected again for another `version` of the schema.
     pub async fn find_violation(
         &self,
         connection: &mut SqliteConnection,
         version: i64,
         text: &str,
-        published: &[&str],
+        is_published: fn(&str) -> bool,
     ) -> Result<Option<SandboxViolation>, sqlx::Error> {
         if self.0.lock().get(text) == Some(&version) {
             return Ok(None);
         }
 
-        let violation = inspect(connection, text, published).await?;
+        let violation = inspect(connection, text, is_published).await?;
         if violation.is_none() {
             let mut accepted = self.0.lock();
             if accepted.len() >= MAX_ACCEPTED {
@@ -95,7 +95,7 @@ pub async fn schema_version(connection: &mut SqliteConnection) -> Result<i64, sq
 async fn inspect(
     connection: &mut SqliteConnection,
     text: &str,
-    published: &[&str],
+    is_published: fn(&str) -> bool,
 ) -> Result<Option<SandboxViolation>, sqlx::Error> {
     let program = explain(connection, text).await?;
     if reads_engine_internals(connection, &program).await? {
@@ -111,7 +111,7 @@ async fn inspect(
     for row in fetch_all(connection, text.to_owned()).await? {
         pages.insert(row.try_get(0)?, row.try_get(1)?);
     }
-    Ok(program.iter().find_map(|step| step.find_violation(&pages, published)))
+    Ok(program.iter().find_map(|step| step.find_violation(&pages, is_published)))
 }
 
 /// Whether a program opens a virtual table other than those for JSON, such as `dbstat`. The
@@ -167,7 +167,7 @@ impl Instruction {
     fn find_violation(
         &self,
         pages: &BTreeMap<i64, String>,
-        published: &[&str],
+        is_published: fn(&str) -> bool,
     ) -> Option<SandboxViolation> {
         // In `Transaction`, `p1` is the database, 0 for the main one, and `p2` requests writing.
         let is_transaction = self.name == "Transaction";
@@ -190,14 +190,12 @@ impl Instruction {
 
         // In these opcodes, `p2` is the root page and `p3` is the database.
         let table = if self.p3 == 0 { pages.get(&self.p2) } else { None };
-        if table.is_some_and(|table| published.contains(&table.as_str())) {
+        if table.is_some_and(|table| is_published(table)) {
             return None;
         }
         let name = table.map_or("(engine internal)", String::as_str);
-        let hint =
-            format!("tables and views: {}; see docs/reference/schema.md", published.join(", "));
         let message =
-            sqlstate::message(&format!("table {name} is not published"), FORBIDDEN, &hint);
+            sqlstate::message(&format!("table {name} is not published"), FORBIDDEN, SCHEMA_HINT);
         Some(SandboxViolation { message, table: table.cloned() })
     }
 
@@ -228,7 +226,7 @@ mod tests {
             ("json_each('[1]'), 'pragma_database_list'", false),
         ] {
             let text = format!("SELECT 1 FROM {tables}");
-            let violation = inspect(&mut connection, &text, &[]).await.unwrap();
+            let violation = inspect(&mut connection, &text, |_| false).await.unwrap();
             assert_eq!(violation.is_none(), is_allowed, "{tables}");
         }
     }
@@ -243,7 +241,9 @@ mod tests {
             sqlx::raw_sql(change).execute(&mut connection).await.unwrap();
             let version = schema_version(&mut connection).await.unwrap();
             let found =
-                accepted.find_violation(&mut connection, version, "SELECT x FROM v", &["a"]);
+                accepted.find_violation(&mut connection, version, "SELECT x FROM v", |name| {
+                    name == "a"
+                });
             found.await.unwrap().is_some()
         };
         let schema = "CREATE TABLE a (x); CREATE TABLE b (x); CREATE VIEW v AS SELECT x FROM a";

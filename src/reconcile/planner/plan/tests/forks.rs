@@ -105,6 +105,7 @@ fn new_fork_goes_to_preferred_fileservers_in_distinct_racks() {
             replication_factor: 3,
             bytes: ByteSize::new(bytes),
             labels: Labels::default(),
+            parent_id: None,
             preferred: [1, 2, 5].map(FileserverId).into(),
             shared_bytes: ByteSize::new(bytes - 10),
         };

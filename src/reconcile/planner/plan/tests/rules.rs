@@ -95,6 +95,22 @@ fn last_replica_ignores_rules_only_as_last_resort() {
 }
 
 #[test]
+fn ordinary_rule_never_keeps_a_repository_below_its_factor() {
+    let mut stale = repository(1, &[1, 2, 3]);
+    stale.replicas[2].in_sync = false;
+    assert_eq!(additions(&allow(fleet_with(4, 4, stale), &[1, 2, 3])), ["4"]);
+
+    let mut fleet = allow(fleet_with(3, 3, repository(1, &[1, 2])), &[1, 2]);
+    assert_eq!(additions(&fleet), ["3"]);
+    fleet.rule_results.get_mut(&ID).unwrap()[0].error = Some("timed out".into());
+    assert_eq!(additions(&fleet), ["3"]);
+
+    let mut moved = repository(1, &[1, 2, 3]);
+    moved.replicas[2].state = ReplicaState::Leaving;
+    assert_eq!(additions(&allow(fleet_with(3, 3, moved), &[1, 2])), ["3"]);
+}
+
+#[test]
 fn unavailable_rule_defers_relocations_but_not_missing_replicas() {
     let mut fleet = allow(eight_fileservers(), &[8]);
     let failed = RuleResult { error: Some("timed out".into()), ..rule("eu", &[]) };

@@ -209,7 +209,13 @@ impl Placement for OneRule {
 
 fn rule(is_strict: bool, forbidden: &[FileserverId]) -> RuleResult {
     let forbidden = Arc::new(forbidden.iter().copied().collect());
-    RuleResult { goal: "eu-only".to_owned(), is_strict, forbidden, error: None }
+    RuleResult {
+        goal: "eu-only".to_owned(),
+        is_strict,
+        is_relational: false,
+        forbidden,
+        error: None,
+    }
 }
 
 fn ruled_creator(db: &Database, rule: RuleResult) -> RepositoryCreator {
@@ -270,6 +276,7 @@ async fn resumed_import_keeps_its_labels_and_leaves_forbidden_fileservers() {
             replication_factor: 3,
             bytes: ByteSize::ZERO,
             labels: LabelChange::parse(&["home=eu"]).unwrap().set,
+            parent_id: None,
             preferred: BTreeSet::new(),
             shared_bytes: ByteSize::ZERO,
         };

@@ -135,7 +135,7 @@ async fn creates_ref(policy: &Policy<'_>, request: &ReceivePackRequest) -> bool 
 }
 
 /// Returns up to `length` bytes from the start of a stream, and the whole stream.
-async fn peek(body: ByteStream, length: usize) -> io::Result<(Vec<u8>, ByteStream)> {
+pub(super) async fn peek(body: ByteStream, length: usize) -> io::Result<(Vec<u8>, ByteStream)> {
     let mut body = body.fuse();
     let mut start = Vec::new();
     let mut chunks = Vec::new();
@@ -149,7 +149,7 @@ async fn peek(body: ByteStream, length: usize) -> io::Result<(Vec<u8>, ByteStrea
     Ok((start, stream::iter(chunks).chain(body).boxed()))
 }
 
-fn is_nonempty_pack(start: &[u8]) -> bool {
+pub(super) fn is_nonempty_pack(start: &[u8]) -> bool {
     PackHeader::parse(start).is_some_and(|header| header.is_supported() && header.objects > 0)
 }
 

@@ -132,6 +132,7 @@ impl From<CreateError> for ContentError {
             CreateError::InvalidName(_) | CreateError::GitSuffix(_) | CreateError::Reserved(_) => {
                 Self::Invalid(message)
             }
+            CreateError::StorageLimit(_) => Self::Rejected(message),
             CreateError::QuotaExceeded(_) => Self::Overloaded(message),
             CreateError::ImportInProgress(_) => Self::Conflict(message),
             CreateError::Database(error) => error.into(),

@@ -8,8 +8,8 @@ use std::collections::HashMap;
 use std::io;
 use std::time::Duration;
 use tokio::time::{Instant, timeout, timeout_at};
-use trued_db::Database;
 use trued_db::lfs::{self, LfsRecord};
+use trued_db::{Database, storage_limits};
 use trued_model::ByteSize;
 use trued_model::id::RepositoryId;
 use trued_model::lfs::LfsState;
@@ -242,8 +242,8 @@ impl RepositoryObjects {
         Ok(with_idle_timeout(body, STORE_IDLE_TIMEOUT))
     }
 
-    /// Rejects the upload of a purged object. `too_large` rejects it too, unless it replaces a
-    /// recorded one.
+    /// Rejects the upload of a purged object. `too_large` and a storage limit reject it too, unless
+    /// it replaces a recorded one.
     pub(super) async fn check_upload(
         &self,
         object: LfsObject,
@@ -253,12 +253,22 @@ impl RepositoryObjects {
         if self.is_purged(&object.oid, record.as_ref()).await? {
             return Err(purged());
         }
-        if let Some(message) = too_large
-            && record.is_none_or(|record| record.size != object.size)
-        {
+        if record.is_some_and(|record| record.size == object.size) {
+            return Ok(());
+        }
+        if let Some(message) = too_large {
             return Err(GitError::InvalidRequest(message));
         }
-        Ok(())
+        self.check_storage_limit().await
+    }
+
+    /// Fails if the repository may not get new objects.
+    pub(super) async fn check_storage_limit(&self) -> Result<(), GitError> {
+        match storage_limits::of_repository(&self.db, self.id).await {
+            Ok(None) => Ok(()),
+            Ok(Some(refusal)) => Err(GitError::Forbidden(refusal.to_string())),
+            Err(error) => Err(database_error(self.id, &error)),
+        }
     }
 
     /// Stores and records an object.

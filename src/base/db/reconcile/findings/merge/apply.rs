@@ -85,7 +85,6 @@ async fn merge(
     postpone_progress(tx, params).await?;
     let changed = update_changed(tx, params).await?;
     record_ineffective(tx, params, now).await?;
-    promote_confirmed(tx, params, sequence).await?;
 
     // Runs before findings are opened, so that a tripped breaker holds them from the start.
     let breaker = breakers::check(tx, params, count.returned, now).await?;
@@ -242,7 +241,6 @@ async fn update_changed(tx: &mut Tx, params: &MergeParams) -> Result<i64> {
                                     OR f.state = 'running'
                                THEN f.state
                                WHEN NULLIF($2, f.notified_by) IS NULL
-                                    OR f.eligible_evaluation IS NOT NULL
                                THEN 'waiting'
                                ELSE 'ready'
                              END,
@@ -476,28 +474,6 @@ fn state_after_ineffective(
         deferral: Deferral::CoolingDown { until: Some(next_at) },
         next_at,
     }
-}
-
-/// Makes findings ready once enough consecutive evaluations have returned them.
-async fn promote_confirmed(tx: &mut Tx, params: &MergeParams, sequence: i64) -> Result<()> {
-    tx.query(
-        r"/* findings::promote_confirmed */
-          UPDATE findings
-             SET state = CASE WHEN repair IS NULL THEN 'waiting' ELSE 'ready' END,
-                 deferral = NULL,
-                 eligible_evaluation = NULL,
-                 next_at = (SELECT now FROM clock)
-           WHERE goal = $1
-             AND eligible_evaluation IS NOT NULL
-             AND (eligible_evaluation <= $2 OR $3)",
-    )
-    .bind(&params.goal)
-    .bind(sequence)
-    .bind(params.required_evaluations <= 1)
-    .execute()
-    .await
-    .sql_context("promoting confirmed findings")?;
-    Ok(())
 }
 
 /// Stores the merge's counts in the evaluation row and updates the goal's state.

@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use sqlx::types::Json;
 use trued_model::Timestamp;
-use trued_model::circuit_breaker::{self, BreakerObservation};
+use trued_model::circuit_breaker::{self, BreakerObservation, BreakerThreshold};
 use trued_model::goal::SubjectKind;
 use trued_model::step::Step;
 
-use super::{BreakerCheck, MergeParams};
+use super::MergeParams;
 use crate::engine::transaction::Tx;
 use crate::engine::values::Ids;
-use crate::{Result, SqlContext, circuit_breakers};
+use crate::{Result, SqlContext, circuit_breakers, storage_limits};
 
 /// Checks both breakers and returns the name of a tripped one.
 pub(super) async fn check(
@@ -37,11 +37,13 @@ async fn check_goal_breaker(
     returned: i64,
     now: Timestamp,
 ) -> Result<Option<String>> {
-    // Last-replica findings are exempt, and report-only goals have no repairs to hold.
-    let is_exempt = params.last_replicas || params.repair.is_none();
+    // Last-replica findings are exempt, and report-only goals have nothing to hold.
+    let has_effect =
+        params.repair.is_some() || storage_limits::is_registered(tx, &params.goal).await?;
+    let is_exempt = params.last_replicas || !has_effect;
     let observation = match params.breaker {
-        Some(check) if !is_exempt => {
-            observed(goal_trip_reason(tx, params, check, returned).await?, now)
+        Some(threshold) if !is_exempt => {
+            observed(goal_trip_reason(tx, params, threshold, returned).await?, now)
         }
         _ => inapplicable(now),
     };
@@ -110,16 +112,20 @@ async fn update_breaker(
 async fn goal_trip_reason(
     tx: &mut Tx,
     params: &MergeParams,
-    check: BreakerCheck,
+    threshold: BreakerThreshold,
     returned: i64,
 ) -> Result<Option<String>> {
-    let population = match check.population {
-        Some(population) => population,
-        None => population_of(tx, params.subject).await?,
-    };
-    let limit = check.bound.max_findings(population);
+    let population = population_of(tx, params.subject).await?;
+    let limit = threshold.max_findings(population);
     if returned <= limit {
         return Ok(None);
+    }
+    // No fault of a fileserver explains the findings of a storage limit.
+    if params.repair.is_none() {
+        return Ok(Some(format!(
+            "{returned} findings among {population} subjects exceed the limit of {limit}, so the \
+             goal refuses no growth"
+        )));
     }
 
     let explaining_fileservers = explaining_fileservers(tx).await?;
@@ -334,7 +340,7 @@ async fn hold(tx: &mut Tx, params: &MergeParams, name: &str) -> Result<()> {
              AND priority_class >= 0
              AND repair IS NOT NULL
              AND (state = 'ready'
-                  OR (state = 'waiting' AND repaired_at IS NULL AND eligible_evaluation IS NULL))",
+                  OR (state = 'waiting' AND repaired_at IS NULL))",
     )
     .bind(&params.goal)
     .bind(name)
