@@ -64,6 +64,7 @@ pub async fn record_reads(db: &Database, ids: &[RepositoryId]) -> Result<Vec<Rep
         return Ok(Vec::new());
     }
 
+    // PostgreSQL's clock advances during a statement, so both times come from one reading.
     db.write(
         r"/* use_times::record_reads, postgres */
           WITH due AS (
@@ -78,8 +79,8 @@ pub async fn record_reads(db: &Database, ids: &[RepositoryId]) -> Result<Vec<Rep
                FOR NO KEY UPDATE SKIP LOCKED
           ), updated AS (
             UPDATE repositories
-               SET last_read_at = (SELECT now FROM clock),
-                   last_used_at = GREATEST(last_used_at, (SELECT now FROM clock))
+               SET (last_read_at, last_used_at) =
+                   (SELECT now, GREATEST(last_used_at, now) FROM clock)
              WHERE id = ANY(ARRAY(SELECT id FROM locked))
           )
           SELECT id
