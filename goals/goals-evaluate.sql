@@ -1,9 +1,8 @@
--- summary:  No goal has failed :failures evaluations in a row.
+-- summary:  No goal's evaluations keep failing.
 -- severity: high
--- param:    failures = 3
 --
 -- While a goal's evaluations fail, its findings are not updated and new problems go undetected.
+-- The view also raises GOAL_STALE. This goal adds findings, which webhooks receive.
 SELECT 'goal ' || goal AS key, 500 AS priority, failures, error, evaluated_at,
        failures || ' consecutive evaluations failed' AS reason
-  FROM goal_states
- WHERE state = 'unknown' AND failures >= :failures;
+  FROM failing_goals;

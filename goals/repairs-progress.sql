@@ -1,13 +1,8 @@
--- summary:  Every repair with ready findings has finished an attempt within :timeout.
+-- summary:  Every repair with ready findings makes progress.
 -- severity: high
--- param:    timeout = 10m
 --
--- If this goal is unmet, the workers are down or all attempts hang. A large backlog is not reported
--- while it makes progress.
+-- If this goal is unmet, the workers are down or all attempts hang. The view also raises
+-- BACKLOG_STALLED. This goal adds findings, which webhooks receive.
 SELECT DISTINCT 'repair ' || repair AS key, 500 AS priority,
        'findings are ready but no attempt has finished recently' AS reason
-  FROM goal_status b
- WHERE repair IS NOT NULL
-   AND (SELECT min(h.finished_at) FROM attempt_history h
-         WHERE h.repair = b.repair AND h.finished_at > :now - :timeout) IS NULL
-   AND ready_since <= :now - :timeout;
+  FROM stalled_repairs;

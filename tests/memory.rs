@@ -9,8 +9,8 @@
 use std::path::Path;
 use std::time::Duration;
 use tokio::sync::{Mutex, mpsc};
-use trued_db::findings::{FindingMerge, MergeParams, MergeSummary};
-use trued_db::goals;
+use trued_db::reconcile::findings::{FindingMerge, MergeParams, MergeSummary};
+use trued_db::reconcile::goals;
 use trued_db::scratch::ScratchDatabase;
 use trued_goals::session::GoalEvaluator;
 use trued_goals::{Goal, SqlEngine};

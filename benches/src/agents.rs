@@ -22,7 +22,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
-use trued_db::{Database, fileservers};
+use trued_db::Database;
+use trued_db::topology::fileservers;
 use trued_model::ByteSize;
 use trued_model::checksum::Checksum;
 use trued_model::fleet::Fileserver;
@@ -227,8 +228,6 @@ async fn status(State(agents): AgentsState, Path(name): Path<String>) -> Respons
         public_key: agents.public_key,
         locks_removed: 0,
         bytes_per_second: 0,
-        highest_repair_epoch: 0,
-        highest_push_epoch: 0,
         highest_repository: RepositoryId(0),
         saturation: None,
         traffic: trued_model::traffic::TrafficStatus::default(),

@@ -14,10 +14,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use trued_controller::ControllerSettings;
-use trued_db::{Database, Engine, fileservers, goals};
+use trued_db::reconcile::goals;
+use trued_db::report::rows::EvaluationRow;
+use trued_db::topology::fileservers;
+use trued_db::{Database, Engine};
 use trued_goals::session::GoalEvaluator;
 use trued_model::id::FileserverId;
-use trued_model::report::EvaluationRow;
 use trued_model::revision::DefinitionFiles;
 use trued_model::rng::Rng;
 use trued_model::{ByteSize, Millis, Timestamp};
@@ -195,7 +197,7 @@ async fn start_components(
     }
     if scenario.unlimited {
         let mut limited = Arc::unwrap_or_clone(definitions.current());
-        limited.policy.limits.in_flight = max_in_flight;
+        limited.policy.fleet_in_flight = max_in_flight;
         definitions = trued_revisions::ActiveDefinitions::fixed(limited);
     }
     let controller = super::controller(db, definitions.clone(), settings, &notifier, &trigger)?;
@@ -364,7 +366,7 @@ async fn simulate_loss(
             fake_agents.set_unreachable(BTreeSet::new());
             down = false;
         }
-        let breakers = trued_db::circuit_breakers::all(db).await?;
+        let breakers = trued_db::reconcile::circuit_breakers::all(db).await?;
         report.breakers.extend(
             breakers.into_iter().filter(|breaker| breaker.tripped).map(|breaker| breaker.name),
         );

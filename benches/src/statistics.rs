@@ -2,7 +2,7 @@
 //! difference between two readings of those.
 
 use trued_db::testing::{query, read};
-use trued_db::{Database, Engine, Result, SqlContext as _};
+use trued_db::{Database, Engine, Result};
 use trued_model::Timestamp;
 
 /// Repair progress of one goal.
@@ -41,7 +41,6 @@ pub async fn progress(db: &Database, goal: &str, since: Timestamp) -> Result<Rep
     .bind(since)
     .fetch_one()
     .await
-    .sql_context("reading repair progress")
 }
 
 /// Counts the attempts queued since `since` that finished without success.
@@ -56,7 +55,6 @@ pub async fn count_unsuccessful(db: &Database, since: Timestamp) -> Result<i64> 
     .bind(since)
     .scalar()
     .await
-    .sql_context("counting unsuccessful attempts")
 }
 
 /// Counts the successful attempts queued since `since`, by goal.
@@ -72,7 +70,6 @@ pub async fn successes_by_goal(db: &Database, since: Timestamp) -> Result<Vec<(S
     .bind(since)
     .fetch_all()
     .await
-    .sql_context("counting attempts by goal")
 }
 
 /// Cumulative statistics of a PostgreSQL server. `SQLite` provides none.
@@ -131,7 +128,6 @@ pub async fn counts(db: &Database) -> Result<DatabaseStatistics> {
     )
     .fetch_one()
     .await
-    .sql_context("reading database statistics")
 }
 
 /// Returns the PID of a PostgreSQL backend, or `None` for an in-process database.
@@ -142,6 +138,5 @@ pub async fn backend_pid(db: &Database) -> Result<Option<i32>> {
     read(db, "/* statistics::backend_pid, postgres */ SELECT pg_backend_pid()")
         .scalar()
         .await
-        .sql_context("reading the backend PID")
         .map(Some)
 }

@@ -10,7 +10,7 @@
 //! generate than to measure, and is too big to keep a second copy.
 
 use trued_db::testing::{BulkTransaction, maintain, query, read};
-use trued_db::{Database, DatabaseError, Engine, Result, SqlContext as _};
+use trued_db::{Database, DatabaseError, Engine, Result};
 use trued_model::id::RepositoryId;
 use trued_model::key::PublicKey;
 use trued_model::{ByteSize, Timestamp};
@@ -55,8 +55,7 @@ pub async fn reference_time(db: &Database) -> Result<Timestamp> {
            WHERE id = 1",
     )
     .fetch_optional()
-    .await
-    .sql_context("checking for a synthetic fleet")?;
+    .await?;
     match found {
         Some((name, at)) if name == FLEET_ID => Ok(at),
         _ => Err(DatabaseError::Rejected(
@@ -82,7 +81,6 @@ pub async fn pristine_size(db: &Database) -> Result<Option<i64>> {
     .bind(FLEET_ID)
     .optional_scalar()
     .await
-    .sql_context("reading the size of the synthetic fleet")
 }
 
 impl SyntheticFleet {
@@ -109,7 +107,6 @@ impl SyntheticFleet {
     }
 
     async fn insert_fileservers(&self, tx: &mut BulkTransaction, now: Timestamp) -> Result<()> {
-        let context = "creating synthetic fileservers";
         tx.query(
             r"/* synthetic_fleet::racks */
               INSERT INTO racks (name, zone)
@@ -128,8 +125,7 @@ impl SyntheticFleet {
         .bind(self.racks)
         .bind(self.zones)
         .execute()
-        .await
-        .sql_context(context)?;
+        .await?;
         // Disks are half full, and their utilization differs by at most four points.
         let used =
             self.repositories * self.replication_factor / self.fileservers * 2_010_000 + 1_000_000;
@@ -163,8 +159,7 @@ impl SyntheticFleet {
         .bind(now)
         .bind(used)
         .execute()
-        .await
-        .sql_context(context)?;
+        .await?;
         Ok(())
     }
 
@@ -178,7 +173,6 @@ impl SyntheticFleet {
         until: i64,
         now: Timestamp,
     ) -> Result<()> {
-        let context = "creating synthetic repositories";
         let checksum = CHECKSUM.as_slice();
         // Replicas take the zones in turn, and those in one zone choose from separate racks.
         let zones = self.zones.max(1);
@@ -215,8 +209,7 @@ impl SyntheticFleet {
         .bind(now)
         .bind(self.zones)
         .execute()
-        .await
-        .sql_context(context)?;
+        .await?;
         tx.query(
             r"/* synthetic_fleet::replicas */
               INSERT INTO replicas
@@ -270,13 +263,11 @@ impl SyntheticFleet {
         .bind(zones)
         .bind(racks_per_replica)
         .execute()
-        .await
-        .sql_context(context)?;
+        .await?;
         Ok(())
     }
 
     async fn update_counters(&self, tx: &mut BulkTransaction, now: Timestamp) -> Result<()> {
-        let context = "updating the counters of the synthetic fleet";
         tx.query(
             r"/* synthetic_fleet::update_counters */
               UPDATE counters
@@ -291,8 +282,7 @@ impl SyntheticFleet {
         .bind(self.repositories)
         .bind(self.replication_factor)
         .execute()
-        .await
-        .sql_context(context)?;
+        .await?;
         tx.query(
             r"/* synthetic_fleet::count_replicas */
               INSERT INTO counters (name, value)
@@ -301,8 +291,7 @@ impl SyntheticFleet {
                GROUP BY fileserver_id",
         )
         .execute()
-        .await
-        .sql_context(context)?;
+        .await?;
         tx.query(
             r"/* synthetic_fleet::sum_owners */
               INSERT INTO owners (owner, repositories, git_bytes)
@@ -311,8 +300,7 @@ impl SyntheticFleet {
                GROUP BY owner",
         )
         .execute()
-        .await
-        .sql_context(context)?;
+        .await?;
         tx.query(
             r"/* synthetic_fleet::count_owners */
               UPDATE counters
@@ -320,8 +308,7 @@ impl SyntheticFleet {
                WHERE name = 'owners'",
         )
         .execute()
-        .await
-        .sql_context(context)?;
+        .await?;
         tx.query(
             r"/* synthetic_fleet::set_fleet_id */
               INSERT INTO fleet (id, fleet_id, checksum_key_id, checksum_key, created_at)
@@ -335,21 +322,18 @@ impl SyntheticFleet {
         .execute()
         .await
         .map(drop)
-        .sql_context(context)
     }
 }
 
 /// Fails unless the database is empty. Returns the current time.
 async fn ensure_empty(tx: &mut BulkTransaction) -> Result<Timestamp> {
-    let context = "checking that the database is empty";
     if tx.engine() == Engine::Postgres {
         tx.query(
             r"/* synthetic_fleet::lock_tables, postgres */
               LOCK TABLE fleet, fileservers, repositories, replicas IN ACCESS EXCLUSIVE MODE",
         )
         .execute()
-        .await
-        .sql_context(context)?;
+        .await?;
     }
     let (existing, now): (i64, Timestamp) = tx
         .query(
@@ -360,8 +344,7 @@ async fn ensure_empty(tx: &mut BulkTransaction) -> Result<Timestamp> {
                 FROM clock",
         )
         .fetch_one()
-        .await
-        .sql_context(context)?;
+        .await?;
     if existing == 0 {
         return Ok(now);
     }
@@ -375,7 +358,6 @@ async fn ensure_empty(tx: &mut BulkTransaction) -> Result<Timestamp> {
 /// Drops or disables indexes and triggers for the bulk load. Returns the statements that recreate
 /// them.
 async fn drop_indexes(tx: &mut BulkTransaction) -> Result<Vec<String>> {
-    let context = "dropping indexes for a bulk load";
     if tx.engine() == Engine::Postgres {
         // Triggers and foreign keys are disabled for this transaction. With minimal `wal_level`,
         // writes to a truncated table bypass the log.
@@ -388,7 +370,7 @@ async fn drop_indexes(tx: &mut BulkTransaction) -> Result<Vec<String>> {
               TRUNCATE pushes, replicas, repositories, repository_labels, mirrors,
                        mirror_credentials, prune_requests, pending_prunes, lfs_objects",
         ] {
-            tx.query(text).execute().await.sql_context(context)?;
+            tx.query(text).execute().await?;
         }
     }
     let text = tx.engine().sql(
@@ -405,7 +387,7 @@ async fn drop_indexes(tx: &mut BulkTransaction) -> Result<Vec<String>> {
              AND i.indpred IS NULL
              AND NOT i.indisunique",
     );
-    let found: Vec<(String, String)> = tx.query(text).fetch_all().await.sql_context(context)?;
+    let found: Vec<(String, String)> = tx.query(text).fetch_all().await?;
     let mut definitions = Vec::new();
     for (drop, text) in found {
         execute_ddl(tx, drop).await?;
@@ -416,11 +398,7 @@ async fn drop_indexes(tx: &mut BulkTransaction) -> Result<Vec<String>> {
 
 #[allow(clippy::disallowed_types, reason = "the statements come from the database's own catalogue")]
 async fn execute_ddl(tx: &mut BulkTransaction, text: String) -> Result<()> {
-    tx.query(sqlx::AssertSqlSafe(text))
-        .uncached()
-        .execute()
-        .await
-        .sql_context("executing a schema statement")?;
+    tx.query(sqlx::AssertSqlSafe(text)).uncached().execute().await?;
     Ok(())
 }
 
@@ -438,8 +416,7 @@ pub async fn register_agents(db: &Database, url: &str, key: PublicKey) -> Result
     )
     .bind(key.0.as_slice())
     .execute()
-    .await
-    .sql_context("setting the keys of synthetic fileservers")?;
+    .await?;
     query(
         db,
         r"/* synthetic_fleet::set_agent_urls */
@@ -453,8 +430,7 @@ pub async fn register_agents(db: &Database, url: &str, key: PublicKey) -> Result
     )
     .bind(url)
     .execute()
-    .await
-    .sql_context("setting the URLs of synthetic fileservers")?;
+    .await?;
     Ok(())
 }
 
@@ -468,7 +444,6 @@ async fn analyze(db: &Database) -> Result<()> {
 /// to the fleet's reference time. Otherwise checks would fall due, and stale replicas would age,
 /// while a large fleet is generated. Fails without a change if original replicas were removed.
 pub async fn restore(db: &Database) -> Result<()> {
-    let context = "restoring the synthetic fleet";
     reference_time(db).await?;
     let mut tx = BulkTransaction::begin(db).await?;
     let truncate = tx.engine().sql(
@@ -507,7 +482,7 @@ pub async fn restore(db: &Database) -> Result<()> {
            WHERE id = 1",
     );
     for text in [truncate, clock] {
-        let found: Vec<String> = tx.query(text).scalars().await.sql_context(context)?;
+        let found: Vec<String> = tx.query(text).scalars().await?;
         for text in found {
             execute_ddl(&mut tx, text).await?;
         }
@@ -519,8 +494,7 @@ pub async fn restore(db: &Database) -> Result<()> {
              AND state_since > (SELECT created_at FROM fleet WHERE id = 1)",
     )
     .execute()
-    .await
-    .sql_context(context)?;
+    .await?;
     let incomplete: i64 = tx
         .query(
             r"/* synthetic_fleet::count_incomplete */
@@ -529,8 +503,7 @@ pub async fn restore(db: &Database) -> Result<()> {
                WHERE miscounted",
         )
         .scalar()
-        .await
-        .sql_context(context)?;
+        .await?;
     if incomplete > 0 {
         return Err(DatabaseError::Rejected(format!(
             "replicas of {incomplete} repositories were removed from the synthetic fleet: run \
@@ -561,8 +534,7 @@ pub async fn insert_ready_findings(db: &Database, after: i64, until: i64) -> Res
     .bind(after)
     .bind(until)
     .execute()
-    .await
-    .sql_context("creating synthetic findings")?;
+    .await?;
     vacuum_and_checkpoint(db).await
 }
 
@@ -586,8 +558,7 @@ pub async fn reopen_repaired(db: &Database) -> Result<()> {
            WHERE findings.id = n.old",
     )
     .execute()
-    .await
-    .sql_context("reopening synthetic findings")?;
+    .await?;
     Ok(())
 }
 
@@ -598,7 +569,7 @@ pub async fn vacuum_and_checkpoint(db: &Database) -> Result<()> {
     // Do not analyze an empty table. The query planner would assume that it stays empty and scan it
     // once it has grown.
     let has_history = read(db, "SELECT EXISTS (SELECT 1 FROM attempt_history)").scalar::<bool>();
-    if has_history.await.sql_context("analyzing synthetic data")? {
+    if has_history.await? {
         maintain(db, "ANALYZE attempt_history").await?;
     }
     // The role may lack this privilege. The server then checkpoints on its own schedule.

@@ -104,6 +104,7 @@ CREATE TABLE fileservers (
     drain_replicas         BIGINT,                           -- replica count at the start of the evacuation
     drain_left             BIGINT,                           -- replicas remaining at the last count
     drain_moved_at         BIGINT,                           -- when drain_left last changed, to detect a stall
+    drain_reported         BIGINT,                           -- drain_since of the last evacuation reported as done
     -- when an operator declared the fileserver permanently lost
     lost_at                BIGINT,
     locks_removed          BIGINT NOT NULL DEFAULT 0,        -- stale git lock files removed by the agent
@@ -212,54 +213,23 @@ CREATE TABLE components (
     lfs_store_error TEXT,         -- why it could not use the LFS store at its last heartbeat
     backup_store_error TEXT,      -- the same for the backup store
     redis_error TEXT,             -- the same for Redis
+    programs   JSONB,             -- a worker's programs: whether each name is harmless
     revoked_at BIGINT             -- when the key was revoked
 );
 
--- The programs that each worker offers to exec repairs. Their commands are never stored.
-CREATE TABLE programs (
-    worker   TEXT NOT NULL REFERENCES components (id) ON DELETE CASCADE,  -- declaring worker
-    name     TEXT NOT NULL,     -- NAME of its [programs.NAME] section
-    harmless BOOLEAN NOT NULL,  -- whether goals may run it without confirmation or a budget
-    PRIMARY KEY (worker, name)
-);
-
--- API tokens. Only hashes are stored.
+-- Tokens of API clients, Git clients and joining components. Only hashes are stored.
 CREATE TABLE tokens (
-    name       TEXT PRIMARY KEY,                 -- actor name in the audit log
-    hash       BYTEA NOT NULL UNIQUE,            -- SHA-256 of the token
-    role       TEXT NOT NULL CHECK (role IN ('viewer', 'planner', 'operator', 'admin')),  -- access
-    created_at BIGINT NOT NULL,                  -- creation time
-    created_by TEXT NOT NULL,                    -- creator
-    expires_at BIGINT,                           -- expiry, or NULL if valid until revoked
-    used_at    BIGINT,                           -- last use, accurate to ten minutes
-    revoked_at BIGINT                            -- when the token was revoked
-);
-
--- Tokens with which components join the fleet. Only hashes are stored.
-CREATE TABLE join_tokens (
-    name       TEXT PRIMARY KEY,           -- token name
+    kind       TEXT NOT NULL CHECK (kind IN ('api', 'git', 'join')),  -- where it is accepted
+    name       TEXT NOT NULL,              -- for an API token, the actor in the audit log
     hash       BYTEA NOT NULL UNIQUE,      -- SHA-256 of the token
-    role       TEXT NOT NULL CHECK (role IN ('controller', 'worker', 'router', 'agent')),  -- role that may join
-    fileserver TEXT,                       -- existing fileserver whose key it replaces
-    uses       BIGINT NOT NULL DEFAULT 0,  -- components that have joined
-    max_uses   BIGINT NOT NULL,            -- components that may join
+    scope      JSONB NOT NULL,             -- what it permits: a role, or a user and patterns
+    uses       BIGINT NOT NULL DEFAULT 0,  -- components that have joined with it
     created_at BIGINT NOT NULL,            -- creation time
     created_by TEXT NOT NULL,              -- creator
-    expires_at BIGINT NOT NULL,            -- expiry
-    revoked_at BIGINT                      -- when the token was revoked
-);
-
--- Tokens of Git clients. Only hashes are stored.
-CREATE TABLE git_tokens (
-    name        TEXT PRIMARY KEY,       -- token name
-    hash        BYTEA NOT NULL UNIQUE,  -- SHA-256 of the token
-    user_name   TEXT NOT NULL,          -- user recorded for pushes
-    permissions JSONB NOT NULL,         -- read and write repository patterns
-    created_at  BIGINT NOT NULL,        -- creation time
-    created_by  TEXT NOT NULL,          -- creator
-    expires_at  BIGINT,                 -- expiry, or NULL if valid until revoked
-    used_at     BIGINT,                 -- last use, accurate to ten minutes
-    revoked_at  BIGINT                  -- when the token was revoked
+    expires_at BIGINT,                     -- expiry, or NULL if valid until revoked
+    used_at    BIGINT,                     -- last use, accurate to ten minutes
+    revoked_at BIGINT,                     -- when the token was revoked
+    PRIMARY KEY (kind, name)
 );
 
 -- Public keys of SSH clients.
@@ -292,7 +262,7 @@ INSERT INTO branch_rules (id, version, rules) VALUES (1, 0, '[]');
 -- Web UI sessions. Expired rows are deleted at the next login.
 CREATE TABLE sessions (
     hash       BYTEA PRIMARY KEY,                -- SHA-256 of the cookie value
-    token      TEXT NOT NULL REFERENCES tokens (name) ON DELETE CASCADE,  -- token used to log in
+    token_hash BYTEA NOT NULL REFERENCES tokens (hash) ON DELETE CASCADE,  -- token used to log in
     expires_at BIGINT NOT NULL                   -- expiry
 );
 
@@ -316,7 +286,7 @@ CREATE TABLE audit_log (
     reason  TEXT,                             -- operator's reason
     detail  JSONB                             -- old and new values
 );
--- An expired or revoked token is kept while the log attributes changes to it.
+-- An expired or revoked API token is kept while the log attributes changes to it.
 CREATE INDEX audit_log_by_actor ON audit_log (actor);
 
 -- == Owners ==
@@ -725,34 +695,37 @@ CREATE INDEX pushes_by_repository ON pushes (repository_id, id);
 CREATE INDEX pushes_by_closed ON pushes (closed_at, id) WHERE closed_at IS NOT NULL;
 CREATE INDEX pushes_by_pusher ON pushes (pusher, closed_at, id) WHERE closed_at IS NOT NULL;
 
--- Webhooks that get durable events. Controllers add rows, and only an operator deletes them.
+-- The events that each webhook gets. Controllers write them, and only an operator ends a queue.
 CREATE TABLE webhook_subscriptions (
-    webhook     TEXT NOT NULL,  -- name in the configuration
-    event       TEXT NOT NULL,  -- push or notification
-    goal_filter JSONB,          -- the goals whose notifications it gets
+    webhook     TEXT NOT NULL,   -- name in the configuration
+    event       TEXT NOT NULL,   -- kind of event
+    queue       TEXT NOT NULL,   -- queue of that kind: repository, notification or fleet
+    goal_filter JSONB NOT NULL,  -- the goals whose events it gets
     PRIMARY KEY (webhook, event)
 );
 
--- Undelivered pushes and notifications. They outlive their subjects, so there are no foreign keys.
+-- Undelivered events. They outlive their subjects, so there are no foreign keys.
 CREATE TABLE webhook_events (
-    id            BIGINT GENERATED BY DEFAULT AS IDENTITY PRIMARY KEY,  -- orders a repository's events
+    id            BIGINT GENERATED BY DEFAULT AS IDENTITY PRIMARY KEY,  -- order of delivery
     webhook       TEXT NOT NULL,                   -- receiver
-    event         TEXT NOT NULL DEFAULT 'push',    -- push or notification
-    repository_id BIGINT,                          -- repository of a push
-    repository    TEXT NOT NULL,                   -- its name at the time, or the subject of a notification
+    event         TEXT NOT NULL DEFAULT 'push',    -- kind of event
+    queue         TEXT NOT NULL DEFAULT 'repository',  -- queue of that kind
+    repository_id BIGINT,                          -- repository; NULL in the other queues
+    repository    TEXT,                            -- its name at the time, or else the subject of the event
     push_id       BIGINT,                          -- push, or NULL for an adoption
     version       BIGINT NOT NULL DEFAULT 0,       -- repository version after the push
     pusher        TEXT NOT NULL DEFAULT '',        -- user who pushed; empty for an update by the server
     commands      TEXT NOT NULL DEFAULT '[]',      -- the first 1,000 ref updates, as JSON
     truncated     BOOLEAN NOT NULL DEFAULT FALSE,  -- commands omits some updates
-    notification  TEXT,                            -- payload of a notification, as JSON
+    payload       TEXT,                            -- the event as JSON; NULL for a push
     created_at    BIGINT NOT NULL,                 -- commit time
-    due_at        BIGINT,                          -- next attempt; NULL behind an earlier push to the repository
+    due_at        BIGINT,                          -- next attempt; NULL behind an earlier event of the repository
     failures      BIGINT NOT NULL DEFAULT 0,       -- failed attempts
     error         TEXT                             -- cause of the last failure
 );
-CREATE INDEX webhook_events_by_repository ON webhook_events (webhook, event, repository_id, id);
-CREATE INDEX webhook_events_due ON webhook_events (webhook, event, due_at, id) WHERE due_at IS NOT NULL;
+CREATE INDEX webhook_events_by_repository ON webhook_events (webhook, queue, repository_id, id);
+CREATE INDEX webhook_events_expiring ON webhook_events (created_at) WHERE queue = 'fleet';
+CREATE INDEX webhook_events_due ON webhook_events (webhook, queue, due_at, id) WHERE due_at IS NOT NULL;
 
 -- == Goals and findings ==
 

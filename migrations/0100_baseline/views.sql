@@ -529,6 +529,32 @@ CREATE VIEW goal_status AS
            WHERE n.goal = g.goal AND n.state || '' = 'ready') AS ready_since
     FROM goal_states g;
 
+-- Defines failing evaluations for both the health code GOAL_STALE and the goal goals-evaluate.
+CREATE VIEW failing_goals AS
+  SELECT goal, failures, error, evaluated_at
+    FROM goal_states
+   WHERE failures >= 3;
+
+-- Defines a stall for both the health code BACKLOG_STALLED and the goal repairs-progress: for ten
+-- minutes, a goal has had ready findings and no attempt of its repair has succeeded or failed.
+-- min() stops at the first such attempt, and only without one are the goal's findings read.
+CREATE VIEW stalled_repairs AS
+  SELECT b.goal, b.repair, b.ready_since
+    FROM (SELECT g.goal, g.ready_since,
+                 (SELECT COALESCE(n.repair, n.notified_by)
+                    FROM findings n
+                   WHERE n.goal = g.goal
+                   ORDER BY n.goal, n.subject
+                   LIMIT 1) AS repair
+            FROM goal_status g) AS b
+   WHERE CASE WHEN b.repair IS NULL THEN FALSE
+              WHEN (SELECT min(h.finished_at)
+                      FROM attempt_history h
+                     WHERE h.repair = b.repair
+                       AND h.outcome IN ('succeeded', 'failed')
+                       AND h.finished_at > (SELECT now FROM clock) - 600000) IS NOT NULL THEN FALSE
+              ELSE b.ready_since <= (SELECT now FROM clock) - 600000 END;
+
 CREATE VIEW repair_history AS
   SELECT h.id AS attempt_id, h.finding_id, h.goal, h.repair, h.step, h.number, h.outcome, h.subject, h.repository_id,
          COALESCE(p.removed_name, p.name) AS repository,

@@ -26,7 +26,7 @@ x-agent: &agent
   <<: *trued
   environment:
     TRUED_JOIN_TOKEN: ${AGENT_TOKEN:-}
-    TRUED_AGENT__METRICS_LISTEN: 0.0.0.0:7099
+    TRUED_TELEMETRY__METRICS_LISTEN: 0.0.0.0:7099
     # The agents share this machine's disk, so each counts only its own replicas.
     TRUED_AGENT__CAPACITY: 20GiB
 
@@ -63,7 +63,7 @@ services:
     environment:
       <<: *settings
       TRUED_JOIN__LISTEN: 0.0.0.0:7081
-      TRUED_HTTP__METRICS_LISTEN: 0.0.0.0:7099
+      TRUED_TELEMETRY__METRICS_LISTEN: 0.0.0.0:7099
       # Forwarded requests arrive on loopback, so they must not be trusted.
       TRUED_HTTP__LOOPBACK: token
       # For `docker compose exec controller trued`.
@@ -83,7 +83,7 @@ services:
     environment:
       <<: *settings
       TRUED_JOIN_TOKEN: ${WORKER_TOKEN:-}
-      TRUED_WORKER__METRICS_LISTEN: 0.0.0.0:7099
+      TRUED_TELEMETRY__METRICS_LISTEN: 0.0.0.0:7099
     volumes: ["worker:/var/lib/trued", "backup:/srv/trued/backup", "lfs:/srv/trued/lfs"]
 
   router:
@@ -95,7 +95,7 @@ services:
       <<: *settings
       TRUED_JOIN_TOKEN: ${ROUTER_TOKEN:-}
       TRUED_ROUTER__AUTO_CREATE: "true"
-      TRUED_ROUTER__METRICS_LISTEN: 0.0.0.0:7099
+      TRUED_TELEMETRY__METRICS_LISTEN: 0.0.0.0:7099
       TRUED_SSH__LISTEN: 0.0.0.0:7022
     ports: ["127.0.0.1:7070:7070", "127.0.0.1:7022:7022"]
     volumes: ["router:/var/lib/trued", "lfs:/srv/trued/lfs"]

@@ -9,9 +9,10 @@ use sqlx::sqlite::SqlitePoolOptions;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::Duration;
-use trued_db::findings::{FindingMerge, MergeParams};
+use trued_db::reconcile::findings::{FindingMerge, MergeParams};
 use trued_db::scratch::ScratchDatabase;
-use trued_db::{fileservers, flows, repositories};
+use trued_db::storage::repositories;
+use trued_db::topology::{fileservers, flows};
 use trued_goals::session::GoalEvaluator;
 use trued_goals::{Goal, SqlEngine};
 use trued_model::attempt::Plan;
@@ -21,11 +22,9 @@ use trued_model::goal::SubjectKind;
 use trued_model::id::{EvaluationId, FileserverId, FindingId, RepositoryId};
 use trued_model::rng::Rng;
 use trued_model::{ByteSize, Timestamp};
-use trued_planner::Repair;
-use trued_planner::placement;
 use trued_planner::plan::plan_with_load;
-use trued_planner::view::InFlightLoad;
-use trued_planner::view::{FleetView, RepositoryView};
+use trued_planner::view::{FleetView, InFlightLoad, RepositoryView};
+use trued_planner::{Repair, placement};
 
 /// Checksum shared by all repositories and replicas.
 const CHECKSUM: &str = "x'0101010101010101010101010101010101010101010101010101010101010101'";

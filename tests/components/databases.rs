@@ -5,7 +5,7 @@ use sqlx::{Connection as _, PgConnection};
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::{Duration, Instant};
-use trued_db::exceptions;
+use trued_db::policy::exceptions;
 use trued_db::scratch::ScratchDatabase;
 use trued_goals::library;
 use trued_goals::session::GoalEvaluator;

@@ -211,12 +211,12 @@ fn push_command_lists() {
 }
 
 #[test]
-fn grants_and_receipts() {
+fn grants() {
     fuzz("grants", &[], |input| {
         use base64::Engine as _;
         use base64::engine::general_purpose::URL_SAFE_NO_PAD;
         use ed25519_dalek::{Signer as _, SigningKey};
-        use trued_model::grant::{Grant, SignedReceipt};
+        use trued_model::grant::Grant;
         // Sign with a trusted key to exercise the code after signature verification.
         let key = SigningKey::from_bytes(&[7; 32]);
         let payload = URL_SAFE_NO_PAD.encode(input);
@@ -225,7 +225,6 @@ fn grants_and_receipts() {
         for text in [format!("{payload}.{signature}"), String::from_utf8_lossy(input).into_owned()]
         {
             accepted |= Grant::verify(&text, |_| vec![(&key).into()]).is_ok();
-            accepted |= SignedReceipt(text).verify(|_| vec![(&key).into()]).is_ok();
         }
         accepted
     });

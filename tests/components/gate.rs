@@ -7,29 +7,25 @@ mod harmless;
 mod mutations;
 mod recipes;
 
-use ed25519_dalek::SigningKey;
 use futures::future::BoxFuture;
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 use trued_admin::Admin;
 use trued_admin::error::AdminError;
-use trued_admin::monitoring::health_checks::GracePeriods;
 use trued_admin::reconciliation::revisions::apply;
+use trued_admin::state::GracePeriods;
 use trued_api_types::{ApplyRequest, ApplyResponse, ChangeSource};
 use trued_controller::ControllerSettings;
 use trued_controller::simulate::Simulator;
 use trued_db::scratch::ScratchDatabase;
 use trued_goals::session::GoalEvaluator;
 use trued_model::checksum::{Checksum, ChecksumKey};
-use trued_model::grant::Role;
 use trued_model::id::FileserverId;
 use trued_model::operator::{Operator, OperatorRole};
 use trued_model::simulation::{Scenario, SimulationError, SimulationReport};
 use trued_notify::ReconcileTrigger;
 use trued_revisions::{Definitions, builtin_files};
-use trued_rpc::AgentClient;
 use trued_testkit::agent::add_repository;
-use trued_testkit::mtls::credentials;
 use trued_testkit::placement::FirstAvailable;
 use trued_testkit::recipes::recipe;
 
@@ -86,9 +82,8 @@ impl Fleet {
     async fn in_database(scratch: ScratchDatabase, max_repositories: u64) -> Self {
         let db = scratch.database();
         let source = GoalEvaluator::new(db.url()).unwrap();
-        let agents = AgentClient::new(&credentials("c", Role::Controller, 1)).unwrap();
         let settings = ControllerSettings::default();
-        let mut simulator = Simulator::new(db.clone(), source.clone(), settings, agents);
+        let mut simulator = Simulator::new(db.clone(), source.clone(), settings);
         simulator.max_repositories = max_repositories;
         let admin = Admin {
             db: db.clone(),
@@ -103,16 +98,14 @@ impl Fleet {
             storage: Arc::new(doubles::AcceptingStorage),
             fleet: "fleet".into(),
             component_id: "c".into(),
-            signing_key: Arc::new(SigningKey::from_bytes(&[1; 32])),
             checksum_key: ChecksumKey { id: 1, secret: [7; 32] },
             clone_base: String::new(),
             ssh_base: String::new(),
             lfs: None,
             max_utilization: 90,
-            placement: Arc::new(FirstAvailable),
-            outbox: None,
+            creator: doubles::creator(db.clone(), Arc::new(FirstAvailable)),
+            send_buffer: None,
             snapshot: Arc::default(),
-            drain_history: Arc::default(),
             rankings: Arc::default(),
             stopping: CancellationToken::new(),
         };

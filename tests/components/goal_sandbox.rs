@@ -9,12 +9,11 @@ use std::path::Path;
 use std::str::FromStr as _;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use trued_db::goals_role::{self, RoleStatus};
+use trued_db::access::goals_role::{self, RoleStatus};
 use trued_db::scratch::ScratchDatabase;
 use trued_db::testing::postgres_server;
-use trued_goals::library;
 use trued_goals::session::{GoalEvaluator, RecheckBatcher};
-use trued_goals::{Goal, SqlEngine};
+use trued_goals::{Goal, SqlEngine, library};
 
 const SECRET: [u8; 32] = [9; 32];
 

@@ -78,6 +78,28 @@ async fn builtin_goals_pass_their_fixtures() {
     assert!(failed.is_empty(), "{}", failed.join("\n\n"));
 }
 
+// These goals read the candidates, which cost less than the view behind the health codes.
+#[tokio::test]
+async fn health_codes_for_redundancy_agree_with_the_builtin_goals() {
+    let tables = ScratchDatabase::sqlite().await.unwrap();
+    let source = GoalEvaluator::new(tables.url()).unwrap().with_session_reuse();
+    let mut scratch = FixtureDatabase::connect(tables.url()).await.unwrap();
+    for (name, risk) in [("replicas-exist", "no-replica"), ("last-replicas-safe", "last-replica")] {
+        let path = goals_dir().join(format!("{name}.sql"));
+        let text = std::fs::read_to_string(&path).unwrap();
+        let columns = &text[text.find("\nSELECT").unwrap()..text.find("  FROM").unwrap()];
+        let sql = format!(
+            r"{columns}
+                FROM repository_redundancy
+                JOIN impaired_repositories USING (repository_id)
+               WHERE risk = '{risk}';"
+        );
+        let by_risk = Goal::parse(&path, &sql, source.engine()).unwrap();
+        let failed = run_fixture(&mut scratch, &source, &by_risk).await;
+        assert!(failed.is_empty(), "{}", failed.join("\n\n"));
+    }
+}
+
 #[tokio::test]
 async fn goals_read_the_labels_of_a_fixture() {
     let text = "[[case]]\nname = 'x'\nexpect = ['p@b']\n\

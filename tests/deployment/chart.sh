@@ -37,7 +37,7 @@ has_accepted_disk() { [[ $(admin audit --action fileserver.accept-empty) == *joi
 # Usage: set_token ROLE OPTIONS_OF_JOIN_TOKEN_CREATE...
 set_token() {
     local token
-    token=$(admin join-token create "test-$SRANDOM" "${@:2}")
+    token=$(admin token create "test-$SRANDOM" --kind join "${@:2}")
     kubectl patch secret "trued-$1-token" --patch "{\"stringData\": {\"token\": \"$token\"}}"
 }
 
@@ -124,14 +124,14 @@ say "installing"
 deploy
 wait_until "the fleet is healthy" admin status
 for n in 0 1 2; do assert_location "trued-agent-$n"; done
-expect "zones of the agents" 3 "$(admin fileserver list --output yaml | grep -o 'zone: .*' | sort -u | wc -l)"
+expect "zones of the agents" 3 "$(admin fileserver list --output json | grep -o '"zone": ".*"' | sort -u | wc -l)"
 for role in agent controller worker router; do
     expect_error no kubectl auth can-i get secret/trued-admin-token --as "system:serviceaccount:git:trued-$role"
 done
 [ ! -e "/proc/$(cat "$cluster/pids/trued-agent-0")/root/run/trued/database" ] || fail "an agent has the database password"
 
 export GIT_SSL_CAINFO=$cluster/ca.crt
-url=https://alice:$(admin git-token create alice --write '**')@127.0.0.1/demo.git
+url=https://alice:$(admin token create alice --kind git --write '**')@127.0.0.1/demo.git
 start_pusher "$url"
 wait_for_pushes 3
 
@@ -165,8 +165,8 @@ assert_no_push_failed
 sed -i 's/^image: .*/image: {repository: trued, tag: next}/' "$work/values.yaml"
 
 say "adding an agent after the first tokens are gone"
-for token in $(admin join-token list --output yaml | grep -o 'init-[a-z]*-[0-9]*'); do
-    admin join-token revoke "$token" --reason expired
+for token in $(admin token list --kind join --output json | grep -o 'init-[a-z]*-[0-9]*'); do
+    admin token revoke "$token" --kind join --reason expired
 done
 set_token agent --role agent
 deploy --set agent.replicas=4
@@ -175,7 +175,7 @@ assert_location trued-agent-3
 
 say "replacing the volume of the first controller"
 set_token controller --role controller
-lost=$(admin component list --output yaml | grep -o 'trued-controller-0-[0-9a-f]*' | sort -u)
+lost=$(admin component list --output json | grep -o 'trued-controller-0-[0-9a-f]*' | sort -u)
 lose_volume trued-controller-0
 wait_until "the controller joins" has_joined trued-controller-0 1
 wait_until "the controllers are ready" is_rolled_out controller

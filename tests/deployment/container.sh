@@ -177,7 +177,7 @@ follow ' init '
 follow 'compose up'
 # shellcheck source=/dev/null
 . ./.env
-GIT_TOKEN=$(follow 'git-token create' </dev/null)
+GIT_TOKEN=$(follow 'token create alice' </dev/null)
 url=$(documented 'git push' | awk '{ print $3 }')
 url=${url/\$GIT_TOKEN/$GIT_TOKEN}
 start_pusher "$url" nsenter --net=/run/network

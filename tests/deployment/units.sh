@@ -196,7 +196,7 @@ for host in "${hosts[@]}"; do
 done
 
 say "pushing"
-token=$(admin git-token create alice --write '**')
+token=$(admin token create alice --kind git --write '**')
 url=http://alice:$token@${address[rt-1]}:7070/demo.git
 start_pusher "$url" "${hub[@]}"
 wait_for_pushes 3

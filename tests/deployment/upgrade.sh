@@ -72,21 +72,21 @@ END
 
 # Usage: start NAME PROGRAM... Returns when the component is ready.
 start() {
-    local name=$1 role section arguments
+    local name=$1 role arguments
     shift
     case $name in
-    ctl-*) role=CONTROLLER section=HTTP arguments=(serve --listen "127.0.0.1:${port[api]}") ;;
-    wrk-*) role=WORKER section=WORKER arguments=(worker) ;;
-    rt-*) role=ROUTER section=ROUTER arguments=(router --listen "127.0.0.1:${port[$name]}") ;;
+    ctl-*) role=CONTROLLER arguments=(serve --listen "127.0.0.1:${port[api]}") ;;
+    wrk-*) role=WORKER arguments=(worker) ;;
+    rt-*) role=ROUTER arguments=(router --listen "127.0.0.1:${port[$name]}") ;;
     fs-*)
-        role=AGENT section=AGENT
+        role=AGENT
         arguments=(agent --listen "127.0.0.1:${port[$name]}" --root "$work/$name")
         [ -e "$work/$name.json" ] || arguments+=(--rack "rack-$name")
         ;;
     esac
     [ "$role" = AGENT ] || arguments+=(--config "$work/trued.toml")
     [ -e "$work/$name.json" ] || arguments+=(--name "$name" --join "https://127.0.0.1:${port[join]}")
-    env "TRUED_JOIN_TOKEN=$(token "$role")" "TRUED_${section}__METRICS_LISTEN=127.0.0.1:${probe[$name]}" \
+    env "TRUED_JOIN_TOKEN=$(token "$role")" "TRUED_TELEMETRY__METRICS_LISTEN=127.0.0.1:${probe[$name]}" \
         "$@" "${arguments[@]}" --credentials "$work/$name.json" >>"$work/$name.log" 2>&1 &
     pid[$name]=$!
     wait_until "$name is ready" is_ready "$name"
@@ -173,7 +173,7 @@ for name in ctl-1 wrk-1 rt-1 rt-2 "${agents[@]}"; do start "$name" "${old[@]}"; 
 start_balancer
 wait_until "the fileservers are online" status_is '[.fileservers[] | select(.health == "online")] | length == 3'
 wait_until "the repository is created" "${old[@]}" repo create demo
-url=http://alice:$("${old[@]}" git-token create alice --write '**' 2>/dev/null)@127.0.0.1:${port[balancer]}/demo.git
+url=http://alice:$("${old[@]}" token create alice --kind git --write '**' 2>/dev/null)@127.0.0.1:${port[balancer]}/demo.git
 for name in rt-1 rt-2; do
     wait_until "$name serves the repository" git ls-remote "${url/:${port[balancer]}/:${port[$name]}}"
     wait_until "HAProxy uses $name" is_balanced_to "$name"

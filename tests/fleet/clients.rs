@@ -178,7 +178,7 @@ impl<'a> Client<'a> {
     /// Has an administrator create a Git token with these flags.
     pub fn git_token(&mut self, access: &[&str]) -> Option<String> {
         let name = self.model.unique("token-");
-        let arguments = [&["git-token", "create", &name], access].concat();
+        let arguments = [&["token", "create", &name, "--kind", "git"], access].concat();
         let created = self.command(Role::Admin, None, &arguments).json()?;
         Some(created["token"].as_str().expect("token").to_owned())
     }

@@ -125,7 +125,7 @@ fn untrusted_text_is_escaped_in_all_outputs() {
     let name = format!("{HOSTILE_NAME}{first}");
     let id = up.json(&["backlog", "--goal", "nasty"])["findings"][0]["id"].to_string();
     let reason = "<script>alert(5)</script>\u{1b}[2J\nFORGED 3";
-    up.run_ok(&["repo", "set-replicas", &name, "2", "--reason", reason]);
+    up.run_ok(&["repo", "set", &name, "--replicas", "2", "--reason", reason]);
     let loud = run_noisy_repair(&up);
     assert_cli_escapes(&up, &name, [&id, &loud]);
     assert_http_escapes(&up, &name, [&id, &loud]);
@@ -164,7 +164,7 @@ fn assert_cli_escapes(up: &LocalFleet, name: &str, [id, loud]: [&str; 2]) {
         &["why", name],
         &["repo", "list"],
         &["repo", "show", name],
-        &["goal", "run", "nasty"],
+        &["goal", "evaluate", "--dry-run", "nasty"],
         &["status"],
     ];
     for args in commands {
@@ -206,9 +206,8 @@ fn assert_http_escapes(up: &LocalFleet, name: &str, ids: [&str; 2]) {
         .chain(ids.map(|id| format!("/backlog/{id}")))
         .chain([format!("/repositories/{name}")]);
     let shared_paths: Vec<_> = shared_paths.collect();
-    let pages =
-        ["/", "/traffic", "/fileservers", "/goals/nasty", "/goals/loud", "/attempts", "/audit"]
-            .map(str::to_owned);
+    let pages = ["/", "/traffic", "/fileservers", "/goals/nasty", "/goals/loud", "/audit"]
+        .map(str::to_owned);
     for path in pages.iter().chain(&shared_paths) {
         let page = up.get(path);
         let (head, body) = page.split_once("\r\n\r\n").expect("missing body");

@@ -65,7 +65,7 @@ fn wait_covers_follow_on_copies_and_ignores_other_findings() {
 
     up.run_ok(&["repo", "create", "other"]);
     up.run_ok(&["exception", "pause", "replicas-suffice", "--for", "1h", "--reason", "a storm"]);
-    up.run_ok(&["repo", "set-replicas", "other", "4", "--reason", "a test"]);
+    up.run_ok(&["repo", "set", "other", "--replicas", "4", "--reason", "a test"]);
     up.run(&["goal", "evaluate", "replicas-suffice"]);
     run(&up, wait, RAISE_GOAL, 0);
     run(&up, wait, REPORT_GOAL, 0);

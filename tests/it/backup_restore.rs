@@ -120,7 +120,7 @@ fn create_history(old: &LocalFleet, lfs_content: &[u8]) {
     push("b.bin", b"second");
     back_up(old, "site");
     git(&site, &["push", "-q", "origin", "main:refs/heads/release"]);
-    old.run_ok(&["repo", "set-head", "site", "release", "--reason", "test"]);
+    old.run_ok(&["repo", "set", "site", "--head", "release", "--reason", "test"]);
     old.run_ok(&["repo", "label", "site", "tier=prod"]);
     old.run_ok(&["repo", "rename", "site", "team/site"]);
 

@@ -283,7 +283,7 @@ fn wait_while_killing(
     for component in 0..3 {
         let mut agent_number = None;
         wait_until(what, secs(240), || {
-            let live = fleet.json(&["attempts"]);
+            let live = fleet.json(&["backlog", "--attempts"]);
             let running = live["attempts"].as_array().expect("attempts").iter().find(|attempt| {
                 attempt["state"] == "running"
                     && ["replicate", "move", "remove"].iter().any(|step| attempt["step"] == *step)
@@ -359,14 +359,14 @@ fn no_push_is_lost_during_moves_removals_and_crashes() {
         let replicas = |fleet: &TestFleet| {
             fleet.replicas("r0").iter().filter(|replica| replica.state == "live").count()
         };
-        fleet.run_ok(&["repo", "set-replicas", "r0", "4"]);
+        fleet.run_ok(&["repo", "set", "r0", "--replicas", "4"]);
         kills += wait_while_killing(&mut fleet, "a fourth replica is added", |fleet| {
             replicas(fleet) == 4
         });
         // A removal is too quick to observe, so use a failpoint to exit the worker after the intent
         // is recorded.
         std::fs::write(fleet.failpoints_file(), "removal.marked").expect("written");
-        fleet.run_ok(&["repo", "set-replicas", "r0", "3"]);
+        fleet.run_ok(&["repo", "set", "r0", "--replicas", "3"]);
         wait_until("the worker exits during a removal", secs(240), || {
             if fleet.workers[0].has_exited() { Ok(()) } else { Err(fleet.logs()) }
         });

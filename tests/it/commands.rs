@@ -19,12 +19,11 @@ mod schema;
 const PAGE: &str = include_str!("../../docs/reference/json.md");
 
 /// Commands that are long-running or have no JSON output.
-const SKIPPED_COMMANDS: [&str; 7] =
-    ["up", "serve", "worker", "router", "agent", "completions", "man"];
+const SKIPPED_COMMANDS: [&str; 6] = ["up", "serve", "worker", "router", "agent", "generate"];
 
 /// Commands with their arguments and expected exit codes, in execution order. `GOAL` and `REPAIR`
-/// stand for files, `SOURCE` for a repository, `ID` for an open finding and `ATTEMPT` for a running
-/// attempt.
+/// stand for files, `SOURCE` for a repository, `ID` for an open finding and `RUNNING` for one with
+/// an attempt.
 const COMMANDS: &[(&str, &str, i32)] = &[
     ("migrate", "--check --database-url DATABASE", 0),
     ("init", "--credentials /nonexistent/controller.json --database-url DATABASE", 2),
@@ -35,12 +34,12 @@ const COMMANDS: &[(&str, &str, i32)] = &[
     ("repo fork", "demo copy --branch missing --dry-run", 2),
     ("repo fork", "demo other", 1),
     ("repo fork", "demo copy --label team=a --reason experiment", 0),
-    ("repo forks", "demo", 0),
+    ("repo list", "--forks-of demo", 0),
     ("repo show", "copy", 0),
     ("repo list", "", 0),
     ("repo show", "demo", 0),
-    ("repo set-head", "demo v --reason x --dry-run", 0),
-    ("repo set-head", "demo v --reason x", 0),
+    ("repo set", "demo --head v --reason x --dry-run", 0),
+    ("repo set", "demo --head v --reason x", 0),
     ("repo log", "demo", 0),
     ("repo log", "--user local --since 1h --forced", 0),
     ("repo undo", "demo --yes", 0),
@@ -50,7 +49,7 @@ const COMMANDS: &[(&str, &str, i32)] = &[
     ("repo scrub", "demo --dry-run", 0),
     ("repo purge-unreachable", "demo --reason x --dry-run", 0),
     ("repo purge-lfs", "demo not-a-hash --reason x --dry-run", 2),
-    ("repo set-replicas", "demo 2 --dry-run", 0),
+    ("repo set", "demo --replicas 2 --dry-run", 0),
     // Before the default drops to two replicas, which would make `ok-to-stop` depend on placement.
     ("mirror add", "upstream-copy file:///srv/a.git", 2),
     ("mirror add", "demo http://127.0.0.1:1/a.git", 2),
@@ -70,7 +69,7 @@ const COMMANDS: &[(&str, &str, i32)] = &[
     ("backup list", "--from DIRECTORY", 0),
     ("backup restore", "--all --from DIRECTORY", 2),
     ("inventory verify", "", 0),
-    ("inventory import", "--dry-run", 0),
+    ("inventory rebuild", "--dry-run", 0),
     ("component add", "worker w-9 --dry-run", 0),
     ("component list", "", 0),
     ("component rotate", "w-8 --credentials w-8.json --dry-run", 0),
@@ -80,13 +79,13 @@ const COMMANDS: &[(&str, &str, i32)] = &[
     ("token create", "ann --role viewer", 0),
     ("token list", "", 0),
     ("token revoke", "ann --reason x", 0),
-    ("join-token create", "rack-4 --role agent --uses 8 --for 2h", 0),
-    ("join-token create", "long --role agent --for 400d", 2),
-    ("join-token list", "", 0),
-    ("join-token revoke", "rack-4 --reason x", 0),
-    ("git-token create", "ci --user ann --read a b --write team/* --for 90d", 0),
-    ("git-token list", "", 0),
-    ("git-token revoke", "ci --reason x", 0),
+    ("token create", "rack-4 --kind join --role agent --uses 8 --for 2h", 0),
+    ("token create", "long --kind join --role agent --for 400d", 2),
+    ("token list", "--kind join", 0),
+    ("token revoke", "rack-4 --kind join --reason x", 0),
+    ("token create", "ci --kind git --user ann --read a b --write team/* --for 90d", 0),
+    ("token list", "--kind git", 0),
+    ("token revoke", "ci --kind git --reason x", 0),
     ("ssh-key add", "ann PUBLIC-KEY --read a b --write team/* --for 90d", 0),
     ("ssh-key add", "ann GOAL --read a", 2),
     ("ssh-key list", "", 0),
@@ -99,11 +98,13 @@ const COMMANDS: &[(&str, &str, i32)] = &[
     ("fileserver label", "fs-1 fs-2 disk=hdd old=1", 0),
     ("fileserver label", "fs-1 old- cold", 0),
     ("fileserver label", "fs-1 a=b=c", 2),
-    ("fileserver weight", "fs-1 50", 0),
-    ("fileserver weight", "fs-1 1001", 2),
-    ("fileserver set-zone", "rack-1 rack-2 --zone eu-1 --dry-run", 0),
-    ("fileserver set-zone", "rack-1 --none", 0),
-    ("fileserver set-zone", "rack-1 no-such-rack --zone eu-1", 2),
+    ("fileserver set", "fs-1 --weight 50", 0),
+    ("fileserver set", "fs-1 --weight 1001", 2),
+    ("fileserver set", "rack-1 rack-2 --zone eu-1 --dry-run", 0),
+    ("fileserver set", "rack-1 --no-zone", 0),
+    ("fileserver set", "rack-1 no-such-rack --zone eu-1", 2),
+    ("fileserver set", "fs-2 --weight 7 --agent-url nonsense", 2),
+    ("fileserver set", "fs-2 fs-3 --weight 7", 2),
     ("fileserver list", "", 0),
     ("fileserver show", "fs-1", 0),
     ("fileserver add", "fs-9 --rack r --agent-url https://127.0.0.1:1 --dry-run", 0),
@@ -129,30 +130,32 @@ const COMMANDS: &[(&str, &str, i32)] = &[
     ("apply", "--builtin", 2),
     ("policy rollback", "1 --dry-run", 0),
     ("goal undo", "always --dry-run", 0),
-    ("goal explain", "always", 0),
+    ("goal show --explain", "always", 0),
     ("goal evaluate", "always", 3),
-    ("goal run", "always", 3),
+    ("goal evaluate --dry-run", "always", 3),
     ("sql", "", 0),
     ("sql", "-f GOAL", 0),
     ("sql", "GOAL", 2),
-    ("goal history", "always", 0),
-    ("goal test", "racks-differ", 0),
+    ("goal show --history", "always", 0),
+    ("goal check --fixtures", "racks-differ --url http://127.0.0.1:1", 0),
+    ("goal check", "--lint-rules GOAL", 2),
     ("goal approve", "always --reason x --dry-run", 2),
     ("exception pause", "always --for 1h --reason x --dry-run", 0),
     ("exception end", "always --dry-run", 0),
-    ("repair list", "", 0),
-    ("repair show", "resync", 0),
-    ("repair check", "REPAIR", 0),
+    ("policy repairs", "", 0),
+    ("policy repairs NAME", "", 0),
+    ("goal check", "REPAIR --url http://127.0.0.1:1", 0),
+    ("goal check", "GOAL missing.toml", 1),
     ("backlog", "", 0),
     ("backlog show", "ID", 0),
     ("backlog retry", "ID --reason x --yes", 0),
     ("backlog cancel", "ID --reason x --yes", 0),
+    ("backlog cancel", "999999 --reason x", 2),
     ("backlog bump", "ID --reason x --yes", 0),
-    ("attempts", "", 0),
+    ("backlog --attempts", "", 0),
     ("goal evaluate", "flood", 3),
     ("goal approve", "flood --reason x", 0),
-    ("attempts cancel", "ATTEMPT --reason x", 0),
-    ("attempts cancel", "999999 --reason x", 2),
+    ("backlog cancel", "RUNNING --for 1m --reason x", 0),
     ("exception quota", "repository demo 5 --for 1h --reason x", 0),
     ("exception quota", "user ci 5 --for 31d --reason x", 2),
     ("exception list", "", 0),
@@ -163,8 +166,8 @@ const COMMANDS: &[(&str, &str, i32)] = &[
     ("policy set", "routing.rules= --unset routing.rules", 2),
     ("policy set", "--unset routing.rules --dry-run", 0),
     ("policy show", "routing.rules", 0),
-    ("route explain", "demo --user ci", 0),
-    ("route override", "demo HOLDER --for 1h --reason x", 0),
+    ("repo route", "demo --user ci", 0),
+    ("repo route-override", "demo HOLDER --for 1h --reason x", 0),
     ("exception debug", "delay 5 --delay 1s --user nobody --kind list --for 1h --reason x", 0),
     ("exception debug", "log 5 --for 2h --reason x", 2),
     ("exception list", "", 0),
@@ -250,16 +253,16 @@ pub fn assert_documented(path: &str, response: &Value) {
     );
 }
 
-fn slow_attempt(up: &LocalFleet) -> String {
+fn slow_finding(up: &LocalFleet) -> String {
     let mut id = None;
     wait_until("the slow repair has started", secs(60), || {
-        let live = up.json(&["attempts"]);
+        let live = up.json(&["backlog", "--attempts"]);
         let slow = live["attempts"]
             .as_array()
             .expect("attempts")
             .iter()
             .find(|item| item["repair"] == "slow");
-        id = slow.map(|item| item["id"].to_string());
+        id = slow.map(|item| item["finding_id"].to_string());
         slow.map(drop).ok_or_else(|| live.to_string())
     });
     id.expect("no attempt found")
@@ -311,12 +314,13 @@ fn every_command_has_documented_json_and_exit_code() {
             "DATABASE" => format!("sqlite:{}", up.data().join("trued.db").display()),
             "DIRECTORY" => up.sources().display().to_string(),
             "PUBLIC-KEY" => public_key.display().to_string(),
+            "NAME" => "resync".to_owned(),
             "ID" => id(),
-            "ATTEMPT" => slow_attempt(&up),
+            "RUNNING" => slow_finding(&up),
             "HOLDER" => up.replicas("demo")[0].fileserver.clone(),
             other => other.to_owned(),
         };
-        let mut args: Vec<String> = path.split(' ').map(str::to_owned).collect();
+        let mut args: Vec<String> = path.split(' ').map(resolve_arg).collect();
         args.extend(["-o".to_owned(), "json".to_owned()]);
         args.extend(arguments.split_whitespace().map(resolve_arg));
         let output = piped(&up, &args.iter().map(String::as_str).collect::<Vec<_>>());
@@ -355,6 +359,8 @@ fn every_command_has_documented_json_and_exit_code() {
     }
     assert!(failures.is_empty(), "{}", failures.join("\n"));
     assert!(checked > 35, "only {checked} responses were checked against the API schema");
+    assert_set_validates_every_value_first(&up);
+    assert_needing_an_admin_exits_4(&up);
     assert_escapes_only_on_terminal(&up);
     assert_other_formats_and_exit_codes(&up);
     assert_policy_commands_took_effect(&up);
@@ -374,7 +380,7 @@ fn up_passes_its_log_settings_to_agents() {
     assert!(!logs.contains("TRUED_LOG_LEVEL"), "the variable is not unknown: {logs}");
 }
 
-/// Checks the results of the `fork`, `label`, `weight` and `policy set` entries in
+/// Checks the results of the `fork`, `label`, `fileserver set` and `policy set` entries in
 /// [`COMMANDS`].
 fn assert_policy_commands_took_effect(up: &LocalFleet) {
     for (args, expected) in [
@@ -382,7 +388,7 @@ fn assert_policy_commands_took_effect(up: &LocalFleet) {
         (&["fileserver", "show", "fs-2"], "weight 100 labels disk=hdd,old=1 "),
         (&["repo", "show", "other"], "labels tier=prod target 3 replicas"),
         (&["repo", "show", "copy"], "labels team=a fork of demo (repository "),
-        (&["repo", "forks", "demo"], " copy "),
+        (&["repo", "list", "--forks-of", "demo"], " copy "),
         (&["repo", "remove", "demo", "--reason", "x", "--dry-run"], "not reach 1 fork: copy"),
         (&["audit", "--limit", "500"], "repo.fork"),
         (&["repo", "create", "pair"], "target 2 replicas"),
@@ -390,6 +396,39 @@ fn assert_policy_commands_took_effect(up: &LocalFleet) {
         let text = output_text(&piped(up, args));
         let words = text.split_whitespace().collect::<Vec<_>>().join(" ");
         assert!(words.contains(expected), "trued {args:?}: {text}");
+    }
+}
+
+fn assert_set_validates_every_value_first(up: &LocalFleet) {
+    let set = |head, factor| up.run(&["repo", "set", "demo", "--head", head, "--replicas", factor]);
+    let state = || {
+        let shown = up.json(&["repo", "show", "demo"]);
+        [shown["version"].clone(), shown["replication_factor"].clone()]
+    };
+    let before = state();
+    for (head, factor) in [("v", "1"), ("refs/tags/v", "4")] {
+        let output = set(head, factor);
+        assert!(!output.status.success(), "{}", output_text(&output));
+        assert_eq!(state(), before);
+    }
+    let text = output_text(&set("v", "3"));
+    assert!(text.contains("points at refs/heads/v\n3 replicas"), "{text}");
+}
+
+fn assert_needing_an_admin_exits_4(up: &LocalFleet) {
+    let created = up.json(&["token", "create", "merge-job", "--role", "operator"]);
+    let file = up.sources().join("policy.toml");
+    std::fs::write(&file, "goals.replicas-suffice.mode = 'observe'").expect("written");
+    for args in [
+        ["policy", "set", "goals.replicas-suffice.mode=observe"],
+        ["apply", file.to_str().expect("text"), "--yes"],
+        ["policy", "rollback", "--emergency"],
+    ] {
+        let mut command = command_with_colour(up, &args);
+        command.env("TRUED_TOKEN", created["token"].as_str().expect("token"));
+        let output = command.output().expect("runs");
+        let text = output_text(&output);
+        assert!(output.status.code() == Some(4) && text.contains("role operator"), "{text}");
     }
 }
 
@@ -468,7 +507,7 @@ fn assert_escapes_only_on_terminal(up: &LocalFleet) {
 }
 
 fn assert_other_formats_and_exit_codes(up: &LocalFleet) {
-    for format in ["wide", "yaml", "csv"] {
+    for format in ["wide", "csv"] {
         let text =
             String::from_utf8(up.run(&["fileserver", "list", "-o", format]).stdout).expect("text");
         assert!(text.contains("fs-1") && text.to_lowercase().contains("disk"), "{format}: {text}");

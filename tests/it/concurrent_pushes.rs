@@ -90,7 +90,7 @@ fn replicas_added_during_pushes_become_voters() {
             scope.spawn(|| push_until_stopped(&work_dir, &url, "busy", &stopped, &pushes));
         // The repair may be quick, so make the pushes start before it and outlast it.
         await_three_pushes();
-        up.run_ok(&["repo", "set-replicas", "thing", "6"]);
+        up.run_ok(&["repo", "set", "thing", "--replicas", "6"]);
         wait_until("six replicas are live", secs(240), || {
             let replicas = up.replicas("thing");
             let live = replicas.iter().filter(|replica| replica.state == "live").count();

@@ -115,12 +115,11 @@ fn component(directory: &Path, database: &str, through: &str, role: &str) -> (Co
     let added = trued().args(["component", "add", role, role, "--database-url", database]).output();
     let credentials = directory.join(role);
     fs::write(&credentials, added.unwrap().stdout).unwrap();
-    let (verb, section) = if role == "controller" { ("serve", "http") } else { (role, role) };
+    let verb = if role == "controller" { "serve" } else { role };
     let probes = free_port();
     let mut command = trued();
     command.args([verb, "--database-url", through, "--credentials"]).arg(credentials);
-    let variable = format!("TRUED_{}__METRICS_LISTEN", section.to_uppercase());
-    command.env(variable, format!("127.0.0.1:{probes}"));
+    command.env("TRUED_TELEMETRY__METRICS_LISTEN", format!("127.0.0.1:{probes}"));
     (command, probes)
 }
 

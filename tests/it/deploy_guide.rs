@@ -111,9 +111,9 @@ impl Shell {
     }
 
     fn join_token(&self, role: &str) -> Value {
-        let listed = self.api("join-token list");
-        let mut all = listed["join_tokens"].as_array().expect("join tokens").iter();
-        all.find(|token| token["role"] == role).expect("no token for the role").clone()
+        let listed = self.api("token list --kind join");
+        let mut all = listed["tokens"].as_array().expect("join tokens").iter();
+        all.find(|token| token["scope"]["role"] == role).expect("no token for the role").clone()
     }
 }
 
@@ -139,7 +139,7 @@ fn deployment_guide_reaches_an_authenticated_push() {
                 shell.variables.insert(name.to_owned(), token.to_owned());
             }
             assert_eq!(shell.run(&line), Ok(String::new()), "a second run prints no tokens");
-        } else if line.contains(" git-token create ") {
+        } else if line.contains(" --kind git ") {
             let token = shell.run(&line).expect("create Git token");
             shell.variables.insert("GIT_TOKEN".to_owned(), token);
         } else {
@@ -157,7 +157,9 @@ fn deployment_guide_reaches_an_authenticated_push() {
     shell.run("git push http://rt-1:7070/demo.git HEAD:refs/heads/other").unwrap_err();
     let goals = shell.api("goal list");
     assert_eq!(goals["goals"].as_array().expect("goals").len(), trued_goals::builtin::FILES.len());
-    shell.run("trued goal test racks-differ").expect("the goal and its fixture are built in");
+    shell
+        .run("trued goal check --fixtures racks-differ")
+        .expect("the goal and its fixture are built in");
 
     assert_bad_tokens_are_refused(&shell);
     let same_root = "TRUED_JOIN_TOKEN=$AGENT_TOKEN trued agent --join https://ctl-1:7081 \
@@ -206,7 +208,7 @@ fn assert_disks_are_replaced(shell: &mut Shell, directory: &Path) {
 }
 
 fn assert_token_rebuilds_the_replica(shell: &mut Shell, directory: &Path, agent: &str, name: &str) {
-    let created = shell.api(&format!("join-token create {name} --fileserver fs-1 --yes"));
+    let created = shell.api(&format!("token create {name} --kind join --fileserver fs-1 --yes"));
     let token = created["token"].as_str().expect("token");
     shell.variables.insert("AGENT_TOKEN".to_owned(), token.to_owned());
     let process = shell.start(agent);
@@ -222,9 +224,9 @@ fn assert_token_rebuilds_the_replica(shell: &mut Shell, directory: &Path, agent:
 }
 
 fn assert_bad_tokens_are_refused(shell: &Shell) {
-    let expiring = shell.api("join-token create zz-short --role worker --for 1s");
+    let expiring = shell.api("token create zz-short --kind join --role worker --for 1s");
     wait_until("the token has expired", secs(30), || {
-        let now = shell.api("join-token list")["now"].as_i64();
+        let now = shell.api("token list --kind join")["now"].as_i64();
         if now > expiring["expires_at"].as_i64() { Ok(()) } else { Err(format!("{now:?}")) }
     });
     let valid = &shell.variables["WORKER_TOKEN"];

@@ -89,7 +89,7 @@ fn assert_inverted_condition_waits(up: &LocalFleet) {
         let refused = apply_saved(up, flags);
         assert!(!refused.status.success(), "{flags:?} confirmed the change");
     }
-    up.run_ok(&["goal", "run", "tmp-expires"]);
+    up.run_ok(&["goal", "evaluate", "--dry-run", "tmp-expires"]);
     assert_eq!(active_revision(&up.url()), approved);
 
     write_file(&up.data(), "goals/tmp-expires.sql", EXPIRE_GOAL);

@@ -5,8 +5,9 @@ use crate::removal::evaluate_until_met;
 use crate::router::http_get;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use trued_db::Database;
+use trued_db::storage::repositories;
 use trued_db::testing::postgres_server;
-use trued_db::{Database, repositories};
 use trued_model::ByteSize;
 use trued_model::fleet::ObjectFormat;
 use trued_model::id::FileserverId;
@@ -93,7 +94,7 @@ fn database_is_rebuilt_without_changing_disks() {
     let snapshot = snapshot_disks(&fleet, AGENTS);
     let rebuilt_url = format!("sqlite:{}", directory.path().join("rebuilt.sqlite").display());
     let key = directory.path().join("fs-1.json");
-    let mut args = vec!["import".to_owned(), "--key-from".to_owned(), key.display().to_string()];
+    let mut args = vec!["rebuild".to_owned(), "--key-from".to_owned(), key.display().to_string()];
     for n in 1..=AGENTS {
         args.push("--fileserver".to_owned());
         args.push(format!("fs-{n}=rack-{n}@https://{}", fleet.address(n)));
@@ -112,7 +113,7 @@ fn database_is_rebuilt_without_changing_disks() {
     );
     let (code, printed) = inventory(&fleet, &rebuilt_url, &args);
     assert!(code == Some(0) && printed.contains("0 restored, 6 already known"), "{printed}");
-    assert!(snapshot == snapshot_disks(&fleet, AGENTS), "the import must not change any disk");
+    assert!(snapshot == snapshot_disks(&fleet, AGENTS), "the rebuild must not change any disk");
 
     fleet.database_url = rebuilt_url.clone();
     fleet.start_controller();
@@ -162,7 +163,7 @@ fn rebuilt_database_has_the_goals_role() {
     let key = directory.path().join("fs-1.json").display().to_string();
     let fileserver = format!("fs-1=rack-1@https://{}", fleet.address(1));
     // A dry run already creates the schema.
-    let args = ["import", "--dry-run", "--key-from", &key, "--fileserver", &fileserver];
+    let args = ["rebuild", "--dry-run", "--key-from", &key, "--fileserver", &fileserver];
     let (code, printed) = inventory(&fleet, &rebuilt.url, &args);
     assert_eq!(code, Some(0), "{printed}");
     let readable = r"
@@ -215,11 +216,11 @@ fn removed_repositories_stay_removed_when_the_database_is_rebuilt() {
     let key = format!("--key-from={}", directory.path().join("fs-1.json").display());
     let [a, b, c] =
         [1, 2, 3].map(|n| format!("--fileserver=fs-{n}=rack-{n}@https://{}", fleet.address(n)));
-    let partial = ["import", "--dry-run", &key, &a, &b];
+    let partial = ["rebuild", "--dry-run", &key, &a, &b];
     let (code, output) = inventory(&fleet, &fleet.database_url, &partial);
     assert!(code == Some(3) && output.contains("NOT SCANNED  fs-3"), "{output}");
     // The registered agents supply the key of fs-3.
-    let (code, output) = inventory(&fleet, &fleet.database_url, &["import", &c]);
+    let (code, output) = inventory(&fleet, &fleet.database_url, &["rebuild", &c]);
     assert!(code == Some(0) && output.contains("stays removed"), "{output}");
     fleet.start_controller();
     assert_eq!(listings(&fleet), before);

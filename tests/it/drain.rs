@@ -226,7 +226,7 @@ fn renamed_goals_drain_and_rereplicate_through_triggers_alone() {
     fleet.run_ok(&["repo", "import", source.to_str().expect("text"), "--replicas", "1"]);
 
     // The second additional replica needs an evaluation after the first.
-    fleet.run_ok(&["repo", "set-replicas", "thing", "3"]);
+    fleet.run_ok(&["repo", "set", "thing", "--replicas", "3"]);
     wait_until("three replicas are live and their finding is closed", secs(60), || {
         let live = live_elsewhere(&fleet.replicas("thing"), &[]);
         let closed = fleet.json(&["backlog"])["findings"].as_array().is_some_and(Vec::is_empty);

@@ -171,7 +171,7 @@ fn agent_traffic_reveals_no_refs_objects_or_grants() {
     add_agent(&mut fleet, 4);
     fleet.wait_until_countable();
     agents.assert_carries("re-replication", [0, 3], || {
-        fleet.run_ok(&["repo", "set-replicas", "thing", "4"]);
+        fleet.run_ok(&["repo", "set", "thing", "--replicas", "4"]);
         wait_for_repair(&fleet, "re-replicate", &source, 4);
     });
 

@@ -51,9 +51,15 @@ fn guide_exports_plans_applies_rolls_back_and_undoes() {
         exported.replace("WHERE accepts_replicas", "WHERE accepts_replicas AND rack <> ''");
     std::fs::write(&file, edited).unwrap();
     let first = active_revision(&up.url());
-    // Without a name, `goal test` repeats what `tests/components` does for every built-in goal.
-    let test = if is_full_run() { "goal test\n" } else { "goal test disks-balance\n" };
-    assert!(run(&up, &checkout, &plan.replace("goal test\n", test)).contains("rack <> ''"));
+    // Without a name, the command repeats what `tests/components` does for every built-in goal.
+    let test = if is_full_run() {
+        "goal check --fixtures\n"
+    } else {
+        "goal check --fixtures disks-balance\n"
+    };
+    assert!(
+        run(&up, &checkout, &plan.replace("goal check --fixtures\n", test)).contains("rack <> ''")
+    );
     assert_eq!(active_revision(&up.url()), first, "a plan must change nothing");
     run(&up, &checkout, apply);
     assert_eq!(active_revision(&up.url()), first + 1);

@@ -107,10 +107,10 @@ fn low_severity_goal_can_be_run_paused_and_overridden() {
         if metrics.contains(line) { Ok(()) } else { Err(format!("no {line} in {metrics}")) }
     });
     assert_eq!(up.json(&["goal", "show", "probe"])["severity"], "low");
-    assert_eq!(up.run(&["goal", "run", "probe"]).status.code(), Some(3));
-    let history = up.json(&["goal", "history", "probe"]);
+    assert_eq!(up.run(&["goal", "evaluate", "--dry-run", "probe"]).status.code(), Some(3));
+    let history = up.json(&["goal", "show", "--history", "probe"]);
     assert_eq!(history["evaluations"][0]["findings"], 2);
-    let met = up.run(&["goal", "run", "replicas-exist"]);
+    let met = up.run(&["goal", "evaluate", "--dry-run", "replicas-exist"]);
     let printed = String::from_utf8_lossy(&met.stderr);
     assert!(
         printed.contains("replicas-exist returned no violations in ") && met.stdout.is_empty(),
@@ -143,8 +143,8 @@ fn low_severity_goal_can_be_run_paused_and_overridden() {
     assert_eq!(shown["schedule"], "*/2 * * * * *", "{shown}");
     let evaluated = up.run(&["goal", "evaluate", "probe"]);
     let printed = String::from_utf8_lossy(&evaluated.stderr);
-    assert!(printed.contains(" goal run probe` shows its findings\n"), "{printed}");
-    assert!(up.run(&["goal", "explain", "probe"]).status.success());
+    assert!(printed.contains(" goal evaluate --dry-run probe` shows its findings\n"), "{printed}");
+    assert!(up.run(&["goal", "show", "--explain", "probe"]).status.success());
 }
 
 #[test]
@@ -158,7 +158,8 @@ fn goal_test_prints_diff_for_failing_case() {
          WHERE replication_factor < 4;";
     std::fs::write(&file, goal).expect("written");
     let run = || {
-        let output = trued().args(["goal", "test"]).arg(&file).output().expect("runs");
+        let output =
+            trued().args(["goal", "check", "--fixtures"]).arg(&file).output().expect("runs");
         let printed = format!(
             "{}{}",
             String::from_utf8_lossy(&output.stdout),

@@ -110,7 +110,7 @@ fn invalid_edit_keeps_previous_version_and_reports_location() {
     let status = String::from_utf8(up.run(&["status"]).stdout).expect("text");
     assert!(status.contains("GOAL_INVALID") && status.contains("probe.sql:4:1"), "{status}");
     assert_eq!(up.run(&["goal", "evaluate", "probe"]).status.code(), Some(7));
-    up.run_ok(&["goal", "run", "probe"]);
+    up.run_ok(&["goal", "evaluate", "--dry-run", "probe"]);
     assert_eq!(active_revision(&up.url()), revision);
 
     std::fs::write(&file, VALID_GOAL).expect("written");

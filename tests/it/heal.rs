@@ -44,7 +44,7 @@ fn repository_with_many_refs_is_imported_and_replicated() {
     git(&source, &["symbolic-ref", "refs/heads/alias", "refs/heads/topic/2/b2"]);
     up.run_ok(&["repo", "import", source.to_str().expect("text")]);
     assert_healthy(&up.replicas("many"), &source, 3);
-    up.run_ok(&["repo", "set-replicas", "many", "4"]);
+    up.run_ok(&["repo", "set", "many", "--replicas", "4"]);
     up.wait_until_goals_met(secs(90));
     assert_healthy(&up.replicas("many"), &source, 4);
     assert_eq!(up.json(&["repo", "show", "many"])["voter_count"], 4);

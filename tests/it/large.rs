@@ -28,10 +28,13 @@ fn reset_peak(process: &Process) {
     std::fs::write(format!("/proc/{}/clear_refs", process.pid()), "5").expect("reset peak RSS");
 }
 
+fn mebibytes() -> usize {
+    std::env::var("TRUED_TEST_MEBIBYTES").ok().and_then(|text| text.parse().ok()).unwrap_or(64)
+}
+
 #[test]
 fn large_push_and_clone_use_bounded_memory() {
-    let mebibytes =
-        std::env::var("TRUED_TEST_MEBIBYTES").ok().and_then(|text| text.parse().ok()).unwrap_or(64);
+    let mebibytes = mebibytes();
     let directory = tempfile::tempdir().expect("create directory");
     let engine = TestDatabase::sqlite(directory.path());
     let mut fleet = TestFleet::start(directory.path(), &engine.url, 3, SETTINGS);
@@ -68,4 +71,23 @@ fn large_push_and_clone_use_bounded_memory() {
     );
     let tip = git(&large, &["rev-parse", "main"]);
     assert_eq!(git(&directory.path().join("clone"), &["rev-parse", "large"]), tip);
+}
+
+#[test]
+fn large_import_uses_bounded_memory() {
+    let directory = tempfile::tempdir().expect("create directory");
+    let engine = TestDatabase::sqlite(directory.path());
+    let fleet = TestFleet::start(directory.path(), &engine.url, 2, SETTINGS);
+    let large = heavy(directory.path(), "large", mebibytes() << 20);
+    git(&large, &["config", "pack.compression", "0"]);
+    fleet.run_ok(&["repo", "create", "warm-up"]);
+
+    let controller = fleet.controller.as_ref().expect("a controller");
+    reset_peak(controller);
+    let before = peak(controller);
+    fleet.run_ok(&["repo", "import", large.to_str().expect("text")]);
+    let growth = peak(controller) - before;
+    assert!(growth < MAX_GROWTH_MIB, "the controller grew by {growth} MiB");
+    // The command gets neither credentials nor a database.
+    assert_eq!(fleet.json(&["inventory", "verify"])["compared"], 4);
 }

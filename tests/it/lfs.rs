@@ -92,7 +92,7 @@ fn git_lfs_pushes_and_clones_over_http_and_ssh() {
         ("TRUED_ROUTER__URL".to_owned(), format!("http://{address}")),
     ]);
     fleet.add_router("rt-2", &[]);
-    let token = fleet.json(&["git-token", "create", "ci", "--write", "*"]);
+    let token = fleet.json(&["token", "create", "ci", "--kind", "git", "--write", "*"]);
     let token = token["token"].as_str().unwrap();
     let http_url = |name: &str| format!("http://ci:{token}@{address}/{name}");
     let ssh_url = |name: &str| format!("ssh://git@127.0.0.1:{port}/{name}.git");

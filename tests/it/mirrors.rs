@@ -71,7 +71,7 @@ fn mirror_follows_its_upstream_and_outlasts_its_failures() {
         assert!(up.run_ok(&["repo", "show", "site"]).contains("the last pull failed"));
         up.set_goal("mirrors-keep-up", &["param.overdue=1ms"]);
         wait_until("the goal reports the lag", secs(60), || {
-            let text = output_text(&up.run(&["goal", "run", "mirrors-keep-up"]));
+            let text = output_text(&up.run(&["goal", "evaluate", "--dry-run", "mirrors-keep-up"]));
             if text.contains("min behind: ") { Ok(()) } else { Err(text) }
         });
 
@@ -177,7 +177,12 @@ fn mirror_copies_lfs_objects_over_ssh_with_rotated_credentials() {
 
     let key = std::fs::read_to_string(&new.key).unwrap();
     let secret = key.lines().nth(3).unwrap();
-    let shown = [&["mirror", "list"][..], &["audit"], &["attempts"], &["repo", "show", "site"]];
+    let shown = [
+        &["mirror", "list"][..],
+        &["audit"],
+        &["backlog", "--attempts"],
+        &["repo", "show", "site"],
+    ];
     let shown = shown.map(|command| up.json(command).to_string()).concat();
     assert!(!shown.contains(secret) && !up.logs().contains(secret));
 }

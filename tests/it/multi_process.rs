@@ -164,7 +164,7 @@ fn clock_skew_causes_no_early_takeover_or_duplicate_evaluation() {
     for (n, jump) in jumps.iter().enumerate() {
         let name = format!("r{n}");
         let replication_factor = 4 + n;
-        fleet.run_ok(&["repo", "set-replicas", "heavy", &replication_factor.to_string()]);
+        fleet.run_ok(&["repo", "set", "heavy", "--replicas", &replication_factor.to_string()]);
         wait_until("a transfer is running", CONVERGENCE_TIMEOUT, || {
             let replicas = fleet.replicas("heavy");
             let is_creating = replicas.iter().any(|replica| replica.state == "creating");

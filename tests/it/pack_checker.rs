@@ -31,8 +31,9 @@ impl Fixture {
         let directory = tempfile::tempdir().unwrap();
         let database = TestDatabase::sqlite(directory.path());
         let metrics_port = free_port();
-        let settings = format!("{SETTINGS}[agent]\nmetrics_listen = '127.0.0.1:{metrics_port}'\n");
-        let mut fleet = TestFleet::start(directory.path(), &database.url, 0, &settings);
+        let mut fleet = TestFleet::start(directory.path(), &database.url, 0, SETTINGS);
+        let address = format!("127.0.0.1:{metrics_port}");
+        fleet.agent_environment.push(("TRUED_TELEMETRY__METRICS_LISTEN".to_owned(), address));
         fleet.add_configured_agent(1);
         fleet.wait_until_countable();
         let source = small(directory.path(), "thing", 2);

@@ -91,7 +91,7 @@ impl PolicyFleet {
         for n in numbers {
             self.fleet.add_agent_in(n, n, capacity.to_owned());
             let zone = format!("zone-{}", (n - 1) % 3 + 1);
-            self.fleet.run_ok(&["fileserver", "set-zone", &format!("rack-{n}"), "--zone", &zone]);
+            self.fleet.run_ok(&["fileserver", "set", &format!("rack-{n}"), "--zone", &zone]);
         }
         self.fleet.wait_until_countable();
     }

@@ -138,7 +138,7 @@ fn repository_that_a_failover_forgot_keeps_its_id_and_is_recovered() {
         });
     };
     retry(&["fileserver", "serve", "fs-2", "--reason", "a test"]);
-    retry(&["fileserver", "weight", "fs-1", "0", "--reason", "a test"]);
+    retry(&["fileserver", "set", "fs-1", "--weight", "0", "--reason", "a test"]);
     retry(&["policy", "set", "replication.minimum=1", "--confirm", "0"]);
     retry(&["repo", "create", "second", "--replicas", "1"]);
     fleet.agents[0].signal("CONT");
@@ -156,7 +156,7 @@ fn repository_that_a_failover_forgot_keeps_its_id_and_is_recovered() {
     });
     let credentials = dir.join("ctl-1.json");
     let credentials = credentials.to_str().expect("text");
-    fleet.run_ok(&["inventory", "import", "--credentials", credentials, "--database-url", &url]);
+    fleet.run_ok(&["inventory", "rebuild", "--credentials", credentials, "--database-url", &url]);
     assert_eq!(fleet.json(&["repo", "show", "first"])["id"].as_i64(), first);
     wait_until("the recovered repository is served", secs(60), || {
         let output = try_git(&dir, &["ls-remote", &clone_url("first")]);
@@ -257,7 +257,7 @@ fn assert_work_resumes(fleet: &TestFleet, after: &str, repository: usize) {
     eprintln!("{after}: a goal was evaluated after {:?}", returned.elapsed());
     wait_for_database_health(fleet, None);
     let name = format!("r{repository}");
-    fleet.run_ok(&["repo", "set-replicas", &name, "4"]);
+    fleet.run_ok(&["repo", "set", &name, "--replicas", "4"]);
     wait_until(
         &format!("{after}: {name} has four replicas"),
         scaled_timeout(REPAIR_TIMEOUT),

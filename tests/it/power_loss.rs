@@ -125,7 +125,7 @@ fn large_copy(site: &mut Site) {
     site.expected.insert("large".to_owned(), Expected::Refs(references(&source)));
     site.start_pushes();
     site.arm("staging.publishing");
-    site.fleet.run_ok(&["repo", "set-replicas", "large", "3"]);
+    site.fleet.run_ok(&["repo", "set", "large", "--replicas", "3"]);
     site.hold_at("staging.publishing", |fleet| {
         replica_rows(fleet).iter().any(|row| {
             let staged = format!("{}/staging/{}-copy.git", row.fileserver, row.repository);

@@ -23,13 +23,14 @@ fn every_component_serves_probes_on_any_address() {
     let directory = tempfile::tempdir().expect("create directory");
     let url = format!("sqlite:{}", directory.path().join("trued.db").display());
     let [controller, worker, router, agent] = std::array::from_fn(|_| free_port());
-    let settings = format!(
-        "http.metrics_listen = '0.0.0.0:{controller}'\nworker.metrics_listen = '0.0.0.0:{worker}'\n\
-         router.metrics_listen = '0.0.0.0:{router}'\nagent.metrics_listen = '0.0.0.0:{agent}'\n\
-         heartbeat.interval = '1s'\n"
-    );
+    let settings =
+        format!("telemetry.metrics_listen = '0.0.0.0:{controller}'\nheartbeat.interval = '1s'\n");
+    let listen_on =
+        |port| ("TRUED_TELEMETRY__METRICS_LISTEN".to_owned(), format!("0.0.0.0:{port}"));
     let mut fleet = TestFleet::start(directory.path(), &url, 0, &settings);
+    fleet.agent_environment.push(listen_on(agent));
     fleet.add_configured_agent(1);
+    fleet.environment.push(listen_on(worker));
     fleet.start_worker();
     // `add_router` would replace the metrics address.
     let credentials = directory.path().join("rt-1.json");
@@ -37,7 +38,7 @@ fn every_component_serves_probes_on_any_address() {
     std::fs::write(&credentials, created).expect("written");
     let mut command = trued();
     command.args(["router", "--listen", "127.0.0.1:0", "--database-url", &url, "--credentials"]);
-    command.arg(credentials).env("TRUED_ROUTER__METRICS_LISTEN", format!("0.0.0.0:{router}"));
+    command.arg(credentials).env("TRUED_TELEMETRY__METRICS_LISTEN", format!("0.0.0.0:{router}"));
     let _router = Process::start(&mut command);
 
     for (port, metric) in [
@@ -72,7 +73,7 @@ fn check_and_startup_report_the_same_error() {
     };
     for (role, setting, expected) in [
         ("controller", "http.listen = '0.0.0.0:7080'", "requires http.certificate"),
-        ("controller", "http.metrics_listen = '0.0.0.0:7080'", "both use port 7080"),
+        ("controller", "telemetry.metrics_listen = '0.0.0.0:7080'", "both use port 7080"),
         ("worker", "redis.url = 'redis://host/not-a-number'", "invalid Redis URL"),
         ("router", "redis.routing_map = true", "redis.url is empty"),
         ("router", "router.certificate = '/nonexistent'", "must be set together"),

@@ -122,7 +122,7 @@ fn head_follows_the_first_branch_unless_an_operator_chose_one() {
             let name = chosen.unwrap_or("automatic");
             up.run_ok(&["repo", "create", name]);
             if let Some(branch) = chosen {
-                up.run_ok(&["repo", "set-head", name, branch]);
+                up.run_ok(&["repo", "set", name, "--head", branch]);
             }
             let expected = format!("HEAD refs/heads/{}\n", chosen.unwrap_or("master"));
             for refspec in ["main:master", "main:main"] {

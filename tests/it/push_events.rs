@@ -212,7 +212,14 @@ fn no_push_event_is_lost_whatever_fails() {
     }
 
     wait_until("the goal reports both webhooks", secs(60), || {
-        let text = fleet.run_unchecked(&["goal", "run", "events-delivered", "-o", "json"]);
+        let text = fleet.run_unchecked(&[
+            "goal",
+            "evaluate",
+            "--dry-run",
+            "events-delivered",
+            "-o",
+            "json",
+        ]);
         assert!(!text.contains("/hidden"), "the URL is a secret: {text}");
         let reported = text.contains("poison is undelivered: the receiver returned 422")
             && text.contains("webhook dead");

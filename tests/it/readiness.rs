@@ -23,7 +23,7 @@ fn restart(fleet: &mut TestFleet, number: usize, clients: &Clients) -> u16 {
 
     let port = free_port();
     fleet.agent_environment =
-        vec![("TRUED_AGENT__METRICS_LISTEN".to_owned(), format!("127.0.0.1:{port}"))];
+        vec![("TRUED_TELEMETRY__METRICS_LISTEN".to_owned(), format!("127.0.0.1:{port}"))];
     fleet.restart_agent(number);
     port
 }

@@ -208,7 +208,7 @@ fn add_replica_while(fleet: &TestFleet, name: &str, meanwhile: impl FnOnce()) ->
             .collect::<Vec<_>>()
     };
     let before = completed().len();
-    fleet.run_ok(&["repo", "set-replicas", name, "4"]);
+    fleet.run_ok(&["repo", "set", name, "--replicas", "4"]);
     meanwhile();
     wait_until(&format!("{name} has four replicas"), secs(60), || {
         let replicas = fleet.replicas(name);

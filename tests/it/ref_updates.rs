@@ -83,7 +83,7 @@ fn api_updates_head_and_refs_on_all_replicas() {
             "{result:#}"
         );
 
-        let printed = up.run_ok(&["repo", "set-head", "thing", "made", "--reason", "a test"]);
+        let printed = up.run_ok(&["repo", "set", "thing", "--head", "made", "--reason", "a test"]);
         assert!(printed.contains("refs/heads/made"), "{printed}");
         let shown = git_client_ok(&source, &["ls-remote", "-q", "--symref", &url, "HEAD"]);
         assert!(

@@ -121,7 +121,7 @@ pub fn evaluate_until_met(fleet: &TestFleet) {
 
 /// Returns the number of the fileserver targeted by the repository's running removal.
 fn removal_target(fleet: &TestFleet, name: &str) -> Option<usize> {
-    let live = fleet.json(&["attempts"]);
+    let live = fleet.json(&["backlog", "--attempts"]);
     let attempts = live["attempts"].as_array().expect("attempts");
     let ours = attempts
         .iter()
@@ -132,7 +132,7 @@ fn removal_target(fleet: &TestFleet, name: &str) -> Option<usize> {
 fn crash_at(fleet: &mut TestFleet, name: &str, point: &str, victim: Victim) {
     let label = format!("{victim:?} killed at {point}");
     std::fs::write(fleet.failpoints_file(), format!("{point} stop")).expect("written");
-    fleet.run_ok(&["repo", "set-replicas", name, "3"]);
+    fleet.run_ok(&["repo", "set", name, "--replicas", "3"]);
     wait_until(&format!("a process stops at {point}"), secs(90), || {
         if !fleet.failpoints_file().exists() {
             return Ok(());

@@ -119,7 +119,7 @@ fn restored_database_loses_no_push() {
                 .is_some_and(|all| all.iter().any(|item| item == "DATABASE_BEHIND"));
             if lost { Err(format!("{status:#}")) } else { Ok(()) }
         },
-        || format!("{:#}", up.json(&["attempts"])),
+        || format!("{:#}", up.json(&["backlog", "--attempts"])),
     );
     git_client_ok(&work_dir, &["push", "-q", "origin", "HEAD:refs/heads/late"]);
     up.wait_until_goals_met(secs(60));
@@ -197,7 +197,7 @@ fn one_command_recovers_an_old_or_lost_database() {
 
     copy_database(&backup, &up.data());
     for flags in [&["--dry-run"][..], &[]] {
-        let report = up.json(&[&["inventory", "import"][..], flags].concat());
+        let report = up.json(&[&["inventory", "rebuild"][..], flags].concat());
         for count in ["repositories", "rolled_forward", "renamed", "removed"] {
             assert_eq!(report[count], 1, "{count} in {report:#}");
         }
@@ -216,8 +216,8 @@ fn one_command_recovers_an_old_or_lost_database() {
     let mut start = trued();
     start.args(["up", "--listen", "127.0.0.1:0", "--data"]).arg(up.data());
     let refused = output_text(&start.output().expect("run trued"));
-    assert!(refused.contains("trued inventory import"), "{refused}");
-    up.run_ok(&["inventory", "import"]);
+    assert!(refused.contains("trued inventory rebuild"), "{refused}");
+    up.run_ok(&["inventory", "rebuild"]);
     up.launch();
     assert_eq!(catalog(&up), expected);
     assert_rule_holds(&up);
@@ -242,7 +242,7 @@ fn assert_rebuild_holds_placement_until_goals_are_applied(up: &LocalFleet) {
         trued_revisions::testing::set(&db, &values).await;
         db.close().await;
     });
-    up.run_ok(&["repo", "set-replicas", "pushed", "2"]);
+    up.run_ok(&["repo", "set", "pushed", "--replicas", "2"]);
     wait_until("the surplus replica is held", secs(60), || {
         up.json(&["goal", "evaluate", "replicas-not-excess"]);
         let breakers = up.json(&["status"])["breakers"].clone();
@@ -252,7 +252,7 @@ fn assert_rebuild_holds_placement_until_goals_are_applied(up: &LocalFleet) {
     });
     assert_eq!(up.replicas("pushed").len(), 3);
     // The rest of the test needs all three replicas.
-    up.run_ok(&["repo", "set-replicas", "pushed", "3"]);
+    up.run_ok(&["repo", "set", "pushed", "--replicas", "3"]);
 
     let apply = ["apply", "--builtin", "--yes", "--reason", "rebuilt"];
     trued_testkit::goals::run_confirmed(&apply, |arguments| up.run(arguments));

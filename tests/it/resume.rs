@@ -62,7 +62,7 @@ fn transfer_resumes_after_worker_and_agent_crashes() {
         (1..=4).filter(|n| *n != free).map(|n| fleet.agents[n - 1].pid()).collect();
     let before: u64 = sources.iter().map(|pid| bytes_read(*pid)).sum();
 
-    fleet.run_ok(&["repo", "set-replicas", "heavy", "4"]);
+    fleet.run_ok(&["repo", "set", "heavy", "--replicas", "4"]);
     let wait_for_bytes = |fleet: &TestFleet, minimum: u64| {
         wait_until("part of the replica has arrived", secs(90), || {
             match staged_bytes(fleet, free) {
@@ -93,7 +93,7 @@ fn unresponsive_destination_is_replaced() {
     fleet.set_policy(&["replication.minimum=1"]);
     fleet.run_ok(&["repo", "import", "--replicas", "1", source.to_str().expect("text")]);
     fleet.wait_until_goals_met(secs(60));
-    fleet.run_ok(&["repo", "set-replicas", "heavy", "2"]);
+    fleet.run_ok(&["repo", "set", "heavy", "--replicas", "2"]);
     let mut stalled = 0;
     wait_until("a transfer is running", secs(60), || {
         stalled =

@@ -55,7 +55,7 @@ fn assert_in_force(urls: &[String], revision: i64, count: u64) {
         let shown = json_at(url, &["goal", "show", name]);
         assert!(shown["sql"].as_str().unwrap().contains(&format!("i < {count})")), "{shown}");
         wait_until("the revision has been evaluated", secs(60), || {
-            let history = json_at(url, &["goal", "history", name]);
+            let history = json_at(url, &["goal", "show", "--history", name]);
             let newest_first = history["evaluations"].as_array().expect("evaluations").iter();
             let results: Vec<_> = newest_first
                 .filter_map(|evaluation| evaluation["findings"].as_u64())
@@ -201,7 +201,7 @@ fn worker_runs_only_programs_from_its_own_configuration() {
 
     wait_until("the declared program has run and the other was tried", secs(60), || {
         let backlog = fleet.json(&["backlog", "--goal", "by-name"]);
-        let attempts = fleet.json(&["attempts"]).to_string();
+        let attempts = fleet.json(&["backlog", "--attempts"]).to_string();
         let is_tried = attempts.contains("by-name") || backlog.to_string().contains("intruder");
         if allowed.exists() && is_tried { Ok(()) } else { Err(format!("{backlog}\n{attempts}")) }
     });
@@ -217,6 +217,6 @@ fn edited_repair_is_in_force_after_a_restart() {
     fleet.apply(&[("repairs/trim.toml", &edited)]);
     fleet.controller.as_mut().expect("running").kill();
     fleet.start_controller();
-    let shown = fleet.run_ok(&["repair", "show", "trim"]);
+    let shown = fleet.run_ok(&["policy", "repairs", "trim"]);
     assert!(shown.contains("trim.in_flight = 7 ("), "{shown}");
 }

@@ -10,8 +10,7 @@ use std::time::Instant;
 use trued_db::testing::postgres_server;
 use trued_model::id::{FileserverId, RepositoryId};
 use trued_testkit::engine::TestDatabase;
-use trued_testkit::fleet::RouterAddresses;
-use trued_testkit::fleet::TestFleet;
+use trued_testkit::fleet::{RouterAddresses, TestFleet};
 use trued_testkit::git::{git, git_client, git_client_ok, git_command, git_succeeds, output_text};
 use trued_testkit::postgres::PostgresServer;
 use trued_testkit::process::signal;
@@ -319,12 +318,12 @@ fn cached_reads_continue_during_database_outage() {
     assert!(http_get(&metrics_address, "/metrics").contains("trued_router_route_cache_stale 0"));
 }
 
-fn peer_reports(url: &str) -> Vec<trued_db::routing::PeerReport> {
+fn peer_reports(url: &str) -> Vec<trued_db::serving::routing::PeerReport> {
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_all().build().expect("build runtime");
     runtime.block_on(async {
         let db = trued_db::Database::open(url).await.expect("open database");
-        trued_db::routing::peer_reports(&db, secs(30)).await.expect("read")
+        trued_db::serving::routing::peer_reports(&db, secs(30)).await.expect("read")
     })
 }
 
@@ -383,7 +382,7 @@ fn partitioned_router_triggers_no_repairs() {
     }
     fleet.run_ok(&["goal", "evaluate", "replicas-suffice"]);
     // No worker is running, so any dispatched repair stays visible in the queue.
-    let attempts = fleet.json(&["attempts"]);
+    let attempts = fleet.json(&["backlog", "--attempts"]);
     let copying = ["replicate", "resync", "move", "remove"];
     let is_copying = |item: &serde_json::Value| copying.iter().any(|step| item["step"] == *step);
     let any = attempts["attempts"].as_array().expect("attempts").iter().any(is_copying);

@@ -53,7 +53,7 @@ impl ObservedFleet {
             let address = format!("127.0.0.1:{}", free_port());
             fleet.agent_environment = vec![
                 ("PATH".to_owned(), format!("{}:{path}", bin.display())),
-                ("TRUED_AGENT__METRICS_LISTEN".to_owned(), address.clone()),
+                ("TRUED_TELEMETRY__METRICS_LISTEN".to_owned(), address.clone()),
             ];
             fleet.add_agent_in(number, number, "100GiB".to_owned());
             metrics.push(address);

@@ -50,7 +50,7 @@ fn killed_workers_transfer_is_taken_over() {
         throttle_transfers(&fleet);
         fleet.run_ok(&["repo", "import", source.to_str().expect("text")]);
         fleet.wait_until_goals_met(CONVERGENCE_TIMEOUT);
-        fleet.run_ok(&["repo", "set-replicas", "heavy", "4"]);
+        fleet.run_ok(&["repo", "set", "heavy", "--replicas", "4"]);
         wait_until("a transfer is running", secs(60), || {
             partial_replica(&fleet).map_or(Err("none".into()), |_| Ok(()))
         });
@@ -90,7 +90,7 @@ fn worker_resuming_after_lease_expiry_is_fenced() {
         throttle_transfers(&fleet);
         fleet.run_ok(&["repo", "import", source.to_str().expect("text")]);
         fleet.wait_until_goals_met(CONVERGENCE_TIMEOUT);
-        fleet.run_ok(&["repo", "set-replicas", "heavy", "4"]);
+        fleet.run_ok(&["repo", "set", "heavy", "--replicas", "4"]);
         wait_until("a transfer is running", secs(60), || {
             partial_replica(&fleet).map_or(Err("none".into()), |_| Ok(()))
         });

@@ -85,7 +85,7 @@ fn trace_links_finding_to_git_processes() {
     // A small replica is copied without git.
     let source = heavy(&up.sources(), "traced", 2 << 20);
     up.run_ok(&["repo", "import", source.to_str().expect("text")]);
-    up.run_ok(&["repo", "set-replicas", "traced", "4"]);
+    up.run_ok(&["repo", "set", "traced", "--replicas", "4"]);
     up.wait_until_goals_met(secs(90));
     wait_until("a git span is linked to a finding", secs(30), || {
         let all = received.lock().expect("mutex poisoned").clone();

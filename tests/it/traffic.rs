@@ -85,7 +85,7 @@ impl Fixture {
 
 /// Creates a token that may write to `pattern`, and returns the repository's URL with it.
 fn url_with_token(fleet: &TestFleet, user: &str, pattern: &str) -> String {
-    let created = fleet.json(&["git-token", "create", user, "--write", pattern]);
+    let created = fleet.json(&["token", "create", user, "--kind", "git", "--write", pattern]);
     let token = created["token"].as_str().unwrap();
     format!("http://git:{token}@{}/thing.git", fleet.router_address(1))
 }

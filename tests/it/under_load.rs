@@ -116,7 +116,7 @@ fn replicas_catch_up_and_maintenance_completes_without_a_failed_push() {
 
         fleet.add_agent_in(4, 4, "100GiB".to_owned());
         fleet.wait_until_countable();
-        fleet.run_ok(&["repo", "set-replicas", "thing", "4"]);
+        fleet.run_ok(&["repo", "set", "thing", "--replicas", "4"]);
         stays_in_sync(&fleet, 4);
         drop(stop);
         clients.map(|client| client.join().unwrap())

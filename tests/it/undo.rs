@@ -168,7 +168,7 @@ fn one_users_pushes_are_listed_and_undone_across_repositories() {
     on_engines("undo_many", |up| {
         let source = small(&up.sources(), "source", 3);
         let token = |user: &str| {
-            let created = up.json(&["git-token", "create", user, "--write", "*"]);
+            let created = up.json(&["token", "create", user, "--kind", "git", "--write", "*"]);
             created["token"].as_str().unwrap().to_owned()
         };
         let ann = token("ann");

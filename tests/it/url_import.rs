@@ -91,7 +91,7 @@ fn imports_carry_refs_head_and_lfs_objects_from_paths_http_and_ssh() {
     assert_eq!(stored_objects(&fleet, "site"), ["old"]);
 
     let url = format!("http://{address}/site.git");
-    let created = fleet.json(&["git-token", "create", "ann", "--read", "site"]);
+    let created = fleet.json(&["token", "create", "ann", "--kind", "git", "--read", "site"]);
     let token = created["token"].as_str().unwrap();
     let over_http = || import(&fleet, &[&url, "--prefix", "http/"]);
     expect(&mut over_http(), 1, "401 Unauthorized");

@@ -191,8 +191,8 @@ fn port_in_use_error_names_the_setting() {
     let router = register_component(directory.path(), &url, "router");
     let serve = register_component(directory.path(), &url, "controller");
     for (command, credentials, variable) in [
-        ("worker", &worker, "TRUED_WORKER__METRICS_LISTEN"),
-        ("router", &router, "TRUED_ROUTER__METRICS_LISTEN"),
+        ("worker", &worker, "TRUED_TELEMETRY__METRICS_LISTEN"),
+        ("router", &router, "TRUED_TELEMETRY__METRICS_LISTEN"),
         ("router", &router, "TRUED_ROUTER__LISTEN"),
         ("serve", &serve, "TRUED_HTTP__LISTEN"),
     ] {
@@ -418,8 +418,8 @@ fn migrate_check_exit_codes_match_help() {
 fn replication_factor_is_validated_locally() {
     let unreachable_url = ["--url", "http://127.0.0.1:9"];
     for command in [
-        ["repo", "set-replicas", "x", "0"].as_slice(),
-        &["repo", "set-replicas", "x", "17"],
+        ["repo", "set", "x", "--replicas", "0"].as_slice(),
+        &["repo", "set", "x", "--replicas", "17"],
         &["repo", "create", "x", "--replicas", "0"],
         &["repo", "import", ".", "--replicas", "0"],
     ] {

@@ -76,7 +76,7 @@ fn unhealthy_fleet() -> LocalFleet {
     up.run_ok(&["repo", "import", from.to_str().expect("text")]);
     up.run_ok(&["repo", "create", HOSTILE_NAME]);
     std::fs::write(up.data().join("goals/markup.sql"), HOSTILE_GOAL).expect("written");
-    up.run_ok(&["repo", "set-replicas", "first", "7"]);
+    up.run_ok(&["repo", "set", "first", "--replicas", "7"]);
     wait_until("findings are open", secs(90), || {
         let backlog = up.json(&["backlog"]);
         let goals: Vec<_> = backlog["findings"]
@@ -277,7 +277,6 @@ fn every_page_passes_browser_checks() {
         ("repository", "/repositories/first"),
         ("repository-markup", "/repositories/%3Cimg%20src%3Dx%20onerror%3Dalert(1)%3E"),
         ("search", "/search?q=f"),
-        ("attempts", "/attempts"),
         ("policy", "/policy"),
         ("audit", "/audit"),
         ("help", "/help"),

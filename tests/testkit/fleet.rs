@@ -140,7 +140,7 @@ impl TestFleet {
         command
             .args(base_command.get_args())
             .args(["--listen", git])
-            .env("TRUED_ROUTER__METRICS_LISTEN", metrics);
+            .env("TRUED_TELEMETRY__METRICS_LISTEN", metrics);
         let environment = base_command.get_envs().filter_map(|(name, value)| Some((name, value?)));
         command.envs(environment).env_remove("TRUED_URL").env_remove("TRUED_TOKEN");
         Process::start(&mut command)

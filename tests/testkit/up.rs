@@ -165,7 +165,7 @@ impl LocalFleet {
     /// Returns the backlog, attempts and logs, for debugging an unmet goal.
     fn diagnostics(&self) -> String {
         let backlog = self.json(&["backlog"]);
-        let attempts = self.json(&["attempts"]);
+        let attempts = self.json(&["backlog", "--attempts"]);
         let logs = self.logs();
         format!("--- backlog {backlog:#}\n--- attempts {attempts:#}\n--- trued up output\n{logs}")
     }

@@ -6,6 +6,8 @@
 
 mod dependencies;
 mod files;
+mod imports;
+mod tokens;
 
 use files::{File, list, production_sources, read, root};
 

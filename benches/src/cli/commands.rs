@@ -18,8 +18,9 @@ use trued_cli::args::GlobalArgs;
 use trued_cli::failure::{CliError, Exit};
 use trued_cli::output::{self, format_number};
 use trued_cli::settings;
+use trued_db::Database;
 use trued_db::scratch::ScratchDatabase;
-use trued_db::{Database, fileservers};
+use trued_db::topology::fileservers;
 use trued_server::database;
 
 pub async fn run(global: &GlobalArgs, benchmark: Benchmark) -> anyhow::Result<Exit> {

@@ -124,7 +124,7 @@ impl LocalFleet {
 
     /// Creates a user with its own Git token, which connects from `127.0.0.HOST`.
     pub(crate) async fn client(&self, user: &str, host: u8) -> anyhow::Result<FetchClient> {
-        let token = self.cli(["git-token", "create", user, "--read", "**"])?;
+        let token = self.cli(["token", "create", user, "--kind", "git", "--read", "**"])?;
         let client = FetchClient::new(&self.clone_url, token, &self.head, host)?;
         // Routers load new tokens periodically.
         let started = Instant::now();

@@ -4,9 +4,9 @@
 use crate::synthetic_fleet::SyntheticFleet;
 use anyhow::Context as _;
 use std::time::Duration;
-use trued_db::pushes::{self, OpenOutcome, OpenPushRequest, PushEntry, PushHandle};
-use trued_db::repositories;
 use trued_db::scratch::ScratchDatabase;
+use trued_db::serving::pushes::{self, OpenOutcome, OpenPushRequest, PushEntry, PushHandle};
+use trued_db::storage::repositories;
 use trued_db::testing::scratch_databases;
 use trued_goals::builtin;
 use trued_goals::session::GoalEvaluator;

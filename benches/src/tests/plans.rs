@@ -14,7 +14,7 @@ use trued_db::Engine;
 use trued_db::scratch::ScratchDatabase;
 use trued_db::testing::backlog::SyntheticBacklog;
 use trued_db::testing::postgres;
-use trued_db::testing::statements::{Statement, statements};
+use trued_db::testing::statements::{Statement, statements_for};
 use trued_goals::builtin;
 use trued_goals::session::GoalEvaluator;
 
@@ -34,7 +34,7 @@ const LARGE_TABLES: [&str; 8] = [
 const FULL_SCAN_ALLOWLIST: &[(&str, &str)] = &[
     ("goals::close", "closes the findings of removed goals, which may be all findings"),
     ("goals::all_repositories_removed", "stops at the first repository that is not removed"),
-    ("events::opened", "reads a limited number of the newest findings"),
+    ("webhook_events::opened", "reads a limited number of the newest findings"),
     ("history::", "batches use a limit that the generic plan does not know"),
     ("report::backlog::by_fileserver", "counts the backlog"),
     ("report::backlog::counts", "counts the backlog"),
@@ -175,7 +175,7 @@ async fn no_full_scans_and_stable_plans_on_sqlite() {
         sqlx::query_as(views).fetch_all(&mut connection).await.expect("list views");
     let mut plans = Plans::new();
     let mut violations = Vec::new();
-    for statement in statements().into_iter().filter(|statement| statement.is_for(Engine::Sqlite)) {
+    for statement in statements_for(Engine::Sqlite) {
         if statement.creates_temp_table() {
             connection
                 .execute(sqlx::AssertSqlSafe(statement.text))
@@ -354,8 +354,7 @@ async fn no_full_scans_on_postgres() {
         sqlx::query_scalar(partial).fetch_all(&mut connection).await.expect("list partial indexes");
     let partial: BTreeSet<_> = partial.into_iter().collect();
     let mut violations = Vec::new();
-    for statement in statements().into_iter().filter(|statement| statement.is_for(Engine::Postgres))
-    {
+    for statement in statements_for(Engine::Postgres) {
         if statement.creates_temp_table() {
             connection
                 .execute(sqlx::AssertSqlSafe(statement.text))
@@ -451,7 +450,7 @@ async fn set_candidate_batch(scratch: &ScratchDatabase, connection: &mut PgConne
         sqlx::query("UPDATE counters SET value = $1 WHERE name = 'scan_until'").bind(until)
     };
     set_batch_end(until).execute(&mut *connection).await.expect("batch is set");
-    trued_db::candidates::refresh(scratch.database()).await.expect("refresh candidates");
+    trued_db::reconcile::candidates::refresh(scratch.database()).await.expect("refresh candidates");
     connection
         .execute("DELETE FROM candidates WHERE single_fault; ANALYZE candidates")
         .await
@@ -475,7 +474,7 @@ async fn scans_after_loss(
            SET health = 'offline', counts_for_replication = FALSE
          WHERE name = 'fs-1'";
     connection.execute(lose).await.expect("simulate a fileserver loss");
-    trued_db::candidates::refresh(scratch.database()).await.expect("refresh candidates");
+    trued_db::reconcile::candidates::refresh(scratch.database()).await.expect("refresh candidates");
     connection.execute("ANALYZE candidates, fileservers").await.expect("analyze tables");
     candidate_goal_steps(source, "after a loss", scans_a_large_table).await
 }

@@ -4,7 +4,7 @@ use crate::synthetic_fleet::SyntheticFleet;
 use futures::future::join_all;
 use std::path::Path;
 use std::sync::Arc;
-use trued_db::candidates;
+use trued_db::reconcile::candidates;
 use trued_db::testing::{postgres, scratch_databases};
 use trued_goals::session::{GoalEvaluator, RecheckBatcher};
 use trued_goals::{Goal, builtin};

@@ -2,8 +2,9 @@
 
 use crate::synthetic_fleet::SyntheticFleet;
 use std::collections::BTreeSet;
+use trued_db::Database;
+use trued_db::reconcile::candidates;
 use trued_db::testing::scratch_databases;
-use trued_db::{Database, candidates};
 use trued_goals::session::GoalEvaluator;
 use trued_goals::{Goal, builtin};
 use trued_model::finding::Violation;

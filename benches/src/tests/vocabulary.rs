@@ -1,8 +1,10 @@
 //! Tests that goals can use every published name, and that `owner` has one meaning everywhere.
 
+use trued_db::Engine;
+use trued_db::reconcile::candidates;
 use trued_db::simulation::{SimulationDatabase, Snapshot};
+use trued_db::storage::repositories;
 use trued_db::testing::scratch_databases;
-use trued_db::{Engine, candidates, repositories};
 use trued_goals::session::{Assumption, GoalEvaluator};
 use trued_model::finding::Subject;
 use trued_model::id::RepositoryId;
@@ -15,7 +17,7 @@ const ID: RepositoryId = RepositoryId(1);
 #[tokio::test]
 async fn goals_read_every_published_relation_live_and_in_a_plan() {
     for scratch in scratch_databases().await {
-        trued_db::goals_role::ensure(scratch.database(), &[1; 32], None).await.unwrap();
+        trued_db::access::goals_role::ensure(scratch.database(), &[1; 32], None).await.unwrap();
         let source = create_fleet(scratch.database()).await;
         let copy = SimulationDatabase::create().await.unwrap();
         let snapshot = Snapshot::read(scratch.database(), &copy, None).await.unwrap();

@@ -8,12 +8,12 @@ pub mod convergence;
 pub mod keyed;
 pub mod lag;
 pub mod replicas;
-pub(super) mod selective;
+pub mod rows;
 pub mod tally;
 pub mod timeline;
 pub mod traffic;
 pub mod trend;
 
-pub use backlog::{BacklogCounts, BacklogFilter, GoalBacklog, ReadyBacklog};
+pub use backlog::{BacklogCounts, BacklogFilter, GoalBacklog};
 pub use tally::{AttemptTally, EvaluationTally};
 pub use timeline::TimelineSubject;

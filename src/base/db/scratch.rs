@@ -10,7 +10,8 @@ use sqlx::{Connection as _, PgConnection};
 use tempfile::TempDir;
 use trued_runtime::clock;
 
-use crate::{Database, Result, SqlContext as _};
+use crate::error::SqlContext as _;
+use crate::{Database, Result};
 
 /// A private, migrated database.
 #[derive(Debug)]
@@ -66,8 +67,7 @@ pub(crate) async fn prepare(db: &Database) -> Result<()> {
            WHERE name = 'repository_id_origin'",
     )
     .execute()
-    .await
-    .sql_context("preparing a test database")?;
+    .await?;
     Ok(())
 }
 

@@ -1,9 +1,7 @@
-//! What routers read and write to serve Git clients: routes, pushes, push events and traffic.
+//! What routers read and write to serve Git clients: routes, pushes and traffic.
 
 pub mod pushes;
 pub mod request_minutes;
-pub mod route_leases;
 pub mod routing;
 pub mod traffic_minutes;
 pub mod use_times;
-pub mod webhook_events;

@@ -2,22 +2,24 @@
 //! the simulation says so. The statements here stand in for heartbeats and operators.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::time::Duration;
 
 use sqlx::types::Json;
 use tempfile::TempDir;
-use tokio::sync::Semaphore;
 use trued_model::finding::Finding;
 use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::simulation::NewFileserver;
 use trued_model::{ByteSize, Millis, Timestamp};
 
+use crate::engine::Pools;
+use crate::engine::query::Query;
 use crate::engine::sqlite::SqliteBackend;
 use crate::engine::transaction::Tx;
-use crate::engine::write_times::WriteTimes;
-use crate::query::Query;
-use crate::{Database, MAX_CONCURRENT_MERGES, Pools, Result, SqlContext as _, goals};
+use crate::error::SqlContext as _;
+use crate::reconcile::budgets::STORE_ALLOWANCE;
+use crate::reconcile::goals;
+use crate::topology::fileservers::ADD_RACK;
+use crate::{Database, Result};
 
 pub use drill::Casualty;
 pub use snapshot::{Snapshot, spread_repositories};
@@ -25,7 +27,6 @@ pub use snapshot::{Snapshot, spread_repositories};
 mod drill;
 mod snapshot;
 
-const CONTEXT: &str = "updating a plan's database";
 /// Most findings that are read at once.
 const MAX_FINDINGS: i64 = 100_000;
 
@@ -84,17 +85,12 @@ pub struct SimulationDatabase {
 impl SimulationDatabase {
     /// Creates an empty, migrated database that never waits for the disk.
     pub async fn create() -> Result<Self> {
-        let directory = tempfile::tempdir().map_err(sqlx::Error::Io).sql_context(CONTEXT)?;
+        let directory = tempfile::tempdir()
+            .map_err(sqlx::Error::Io)
+            .sql_context("creating a plan's database")?;
         let path = directory.path().join("plan.db").display().to_string();
-        let database = Database {
-            url: format!("sqlite:{path}"),
-            pools: Pools::Sqlite(SqliteBackend::open_disposable(&path).await?),
-            merge_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_MERGES)),
-            batches: Arc::default(),
-            write_times: WriteTimes::default(),
-            backpressure: Arc::default(),
-            audit_entries: Vec::new(),
-        };
+        let pools = Pools::Sqlite(SqliteBackend::open_disposable(&path).await?);
+        let database = Database::with_pools(format!("sqlite:{path}"), pools);
         database.migrate().await?;
         Ok(Self { database, _directory: directory })
     }
@@ -194,14 +190,7 @@ impl SimulationDatabase {
 
     /// Adds an empty, online fileserver.
     pub async fn add(&self, name: &str, new: &NewFileserver, capacity: ByteSize) -> Result<()> {
-        let query = self.database.write(
-            r"/* simulation::add_rack, simulation */
-              INSERT INTO racks (name, zone)
-              VALUES ($1, $2)
-                  ON CONFLICT (name) DO UPDATE
-                 SET zone = excluded.zone
-               WHERE racks.zone IS NULL AND excluded.zone IS NOT NULL",
-        );
+        let query = self.database.write(ADD_RACK);
         run(query.bind(new.rack.as_str()).bind(new.zone.as_deref())).await?;
         let query = self.database.write(
             r"/* simulation::add_fileserver, simulation */
@@ -272,12 +261,7 @@ impl SimulationDatabase {
 
     /// Sets the number of subjects that an operator has confirmed for a goal.
     pub async fn set_allowance(&self, goal: &str, subjects: Option<i64>) -> Result<()> {
-        let query = self.database.write(
-            r"/* simulation::set_allowance, simulation */
-              UPDATE goal_states
-                 SET budget_allowance = $2
-               WHERE goal = $1",
-        );
+        let query = self.database.write(STORE_ALLOWANCE);
         run(query.bind(goal).bind(subjects)).await
     }
 
@@ -293,7 +277,7 @@ impl SimulationDatabase {
                  SET tripped = FALSE, approved_at = (SELECT now FROM clock)
                WHERE tripped AND name NOT IN ('start', 'rebuilt')",
         ] {
-            lifted += self.database.write(sql).execute().await.sql_context(CONTEXT)?;
+            lifted += self.database.write(sql).execute().await?;
         }
         Ok(lifted > 0)
     }
@@ -318,7 +302,7 @@ impl SimulationDatabase {
                ORDER BY id
                LIMIT $1",
         );
-        query.bind(MAX_FINDINGS).fetch_all().await.sql_context(CONTEXT)
+        query.bind(MAX_FINDINGS).fetch_all().await
     }
 
     /// Returns the name of every repository, including removed ones.
@@ -331,11 +315,11 @@ impl SimulationDatabase {
               SELECT repository_id, name
                 FROM tombstones",
         );
-        let rows: Vec<(RepositoryId, String)> = query.fetch_all().await.sql_context(CONTEXT)?;
+        let rows: Vec<(RepositoryId, String)> = query.fetch_all().await?;
         Ok(rows.into_iter().collect())
     }
 }
 
 async fn run(query: Query<'_>) -> Result<()> {
-    query.execute().await.map(drop).sql_context(CONTEXT)
+    query.execute().await.map(drop)
 }

@@ -5,6 +5,7 @@
 
 pub mod backups;
 pub mod bases;
+pub mod guards;
 pub mod inventory;
 pub mod lfs;
 pub mod maintenance;
@@ -13,7 +14,6 @@ pub mod owners;
 pub mod prunes;
 pub mod purges;
 pub mod quarantine;
-pub mod rebuild;
 pub mod removal_markers;
 pub mod removals;
 pub mod removed_replicas;

@@ -6,18 +6,21 @@ use std::time::Duration;
 
 use sqlx::{Connection as _, PgConnection};
 
-use crate::engine::timeouts;
+use crate::engine::query::Query;
 use crate::engine::transaction::Tx;
-use crate::query::Query;
+use crate::engine::{Pools, timeouts};
+use crate::error::SqlContext as _;
 use crate::scratch::ScratchDatabase;
-use crate::{Database, Engine, Pools, Result, SqlContext as _};
+use crate::{Database, Engine, Result};
 
 pub mod backlog;
 pub mod exceptions;
+mod lookups;
 mod skips;
 pub mod statements;
 mod template;
 
+pub use lookups::{class_head, findings_of, push_log};
 pub use skips::skip;
 
 /// Starts any statement on a writable connection of either engine.
@@ -28,7 +31,7 @@ pub fn query(db: &Database, sql: impl sqlx::SqlSafeStr) -> Query<'static> {
 /// Sets the rates of a database that has no monitor, as if its commits were slow.
 pub fn throttle(db: &Database, repair_rate: u32, client_rate: u32) {
     let mut backpressure = db.backpressure.lock();
-    *backpressure = crate::Backpressure::at(repair_rate, client_rate);
+    *backpressure = crate::engine::backpressure::Backpressure::at(repair_rate, client_rate);
     backpressure.has_slow_commits = true;
 }
 
@@ -50,7 +53,7 @@ pub struct BulkTransaction(Tx);
 
 impl BulkTransaction {
     pub async fn begin(db: &Database) -> Result<Self> {
-        timeouts::begin(db, timeouts::BULK).await.map(Self)
+        Tx::begin_with_timeout(db, timeouts::BULK).await.map(Self)
     }
 
     pub fn engine(&self) -> Engine {

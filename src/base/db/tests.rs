@@ -12,8 +12,11 @@ use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::key::PublicKey;
 use trued_model::{ByteSize, Millis, Timestamp};
 
+use crate::Database;
+use crate::reconcile::goals::{GoalRegistration, replace_all};
+use crate::storage::repositories;
 use crate::testing::postgres;
-use crate::{Database, fileservers, repositories};
+use crate::topology::fileservers;
 
 mod attempts;
 mod availability;
@@ -171,8 +174,8 @@ fn repository_rows(ids: impl IntoIterator<Item = i64>) -> Vec<Violation> {
     ids.into_iter().map(|id| violation(Subject::Repository(RepositoryId(id)), 100)).collect()
 }
 
-fn merge_target(name: &str, started_at: Timestamp) -> crate::findings::MergeParams {
-    crate::findings::MergeParams {
+fn merge_target(name: &str, started_at: Timestamp) -> crate::reconcile::findings::MergeParams {
+    crate::reconcile::findings::MergeParams {
         goal: name.to_owned(),
         digest: "d".to_owned(),
         subject: SubjectKind::Repository,
@@ -189,17 +192,21 @@ fn merge_target(name: &str, started_at: Timestamp) -> crate::findings::MergePara
 }
 
 /// Merges `rows` as an evaluation that starts now.
-async fn evaluate(db: &Database, name: &str, rows: &[Violation]) -> crate::findings::MergeSummary {
+async fn evaluate(
+    db: &Database,
+    name: &str,
+    rows: &[Violation],
+) -> crate::reconcile::findings::MergeSummary {
     let now = db.now().await.unwrap();
     merge(db, merge_target(name, now), rows).await
 }
 
 async fn merge(
     db: &Database,
-    into: crate::findings::MergeParams,
+    into: crate::reconcile::findings::MergeParams,
     rows: &[Violation],
-) -> crate::findings::MergeSummary {
-    let mut merge = crate::findings::FindingMerge::new(db, into);
+) -> crate::reconcile::findings::MergeSummary {
+    let mut merge = crate::reconcile::findings::FindingMerge::new(db, into);
     for chunk in rows.chunks(1_000) {
         merge.add(chunk).await.unwrap();
     }
@@ -226,4 +233,11 @@ async fn next_tick(db: &Database) -> Timestamp {
         }
         tokio::task::yield_now().await;
     }
+}
+
+/// Registers the complete set of goals without storing a revision.
+async fn register_goals(db: &Database, goals: &[GoalRegistration]) -> crate::Result<()> {
+    let mut tx = crate::engine::transaction::Tx::begin(db).await?;
+    replace_all(&mut tx, goals).await?;
+    tx.commit().await
 }

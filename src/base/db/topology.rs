@@ -6,5 +6,6 @@ pub mod fileserver_minutes;
 pub mod fileservers;
 pub mod fleet;
 pub mod flows;
+pub mod joining;
 pub mod labels;
 pub mod maintenance_leases;

@@ -5,8 +5,8 @@ use serde_json::{Map, Value};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use trued_model::Timestamp;
-use trued_model::git_token::ANONYMOUS_USER;
 use trued_model::operator::Operator;
+use trued_model::permissions::ANONYMOUS_USER;
 use trued_model::permissions::matches_glob;
 
 /// How far the issuer's clock may be ahead. It applies only to `nbf`.

@@ -11,7 +11,7 @@
 use crate::finding::{PriorityClass, Subject};
 use crate::goal::SubjectKind;
 use crate::id::{AttemptId, FileserverId, FindingId, RepositoryId};
-use crate::step::Step;
+use crate::step::{ShiftKind, Step};
 use crate::{ByteSize, Millis, Timestamp, keyword_enum};
 use serde::{Deserialize, Serialize};
 
@@ -139,26 +139,23 @@ pub const SMALL_REPOSITORY: ByteSize = ByteSize::mib(1);
 impl Plan {
     /// Returns the fileserver whose replica stops counting, if the plan moves or removes one.
     pub fn vacated(&self, subject: &Subject) -> Option<FileserverId> {
-        match self.step {
-            Step::Move => self.moved_from.or_else(|| subject.fileserver()),
-            Step::Remove => self.destination_id,
-            _ => None,
+        match self.step.shift()? {
+            ShiftKind::Add => None,
+            ShiftKind::Move => self.moved_from.or_else(|| subject.fileserver()),
+            ShiftKind::Remove => self.destination_id,
         }
     }
 
     /// Returns whether the plan removes data or leads to its removal. Such a plan requires positive
     /// confirmation that its finding still applies.
     pub fn is_destructive(&self) -> bool {
-        self.step.properties().is_destructive
-            || self.factor_change.is_some_and(FactorChange::lowers)
+        self.step.is_destructive() || self.factor_change.is_some_and(FactorChange::lowers)
     }
 
     /// Returns whether the attempt is so small that it shares statements, requests and syncs with
     /// the attempts that run beside it, and needs only a fraction of a worker's slot.
     pub fn is_batched(&self) -> bool {
-        matches!(self.step, Step::Replicate | Step::Move | Step::Remove)
-            && self.bytes <= SMALL_REPOSITORY
-            && !self.write_lock
+        self.step.shift().is_some() && self.bytes <= SMALL_REPOSITORY && !self.write_lock
     }
 }
 

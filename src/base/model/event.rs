@@ -1,7 +1,8 @@
-//! Fleet events that operators are notified of immediately.
+//! The events that webhooks get.
 
 use crate::goal::Severity;
 use crate::humanize::is_bidi_override;
+use crate::id::RepositoryId;
 use crate::{Timestamp, keyword_enum};
 use serde::{Deserialize, Serialize};
 
@@ -18,12 +19,44 @@ keyword_enum!(
         Stuck = "stuck",
         /// A draining fileserver is now empty and idle.
         DrainDone = "drain-done",
-        /// A finding's repair is `notify`. Sent from the outbox.
+        /// A finding's repair is `notify`.
         Notification = "notification",
-        /// A push committed. Sent from the outbox, and only to webhooks that list this kind.
+        /// A repository was created, imported, restored, forked or undeleted.
+        RepositoryCreated = "repository-created",
+        /// A push committed.
         Push = "push",
+        /// A repository was removed.
+        RepositoryRemoved = "repository-removed",
     }
 );
+
+keyword_enum!(
+    /// The queues of one webhook. A flood in one never delays another.
+    EventQueue, "queue" {
+        /// In order for each repository.
+        Repository = "repository",
+        /// In any order.
+        Notification = "notification",
+        /// In order, one at a time.
+        Fleet = "fleet",
+    }
+);
+
+impl FleetEventKind {
+    pub const fn queue(self) -> EventQueue {
+        match self {
+            Self::RepositoryCreated | Self::Push | Self::RepositoryRemoved => {
+                EventQueue::Repository
+            }
+            Self::Notification => EventQueue::Notification,
+            Self::FindingOpened
+            | Self::FindingClosed
+            | Self::CircuitBreaker
+            | Self::Stuck
+            | Self::DrainDone => EventQueue::Fleet,
+        }
+    }
+}
 
 /// A fleet event, as delivered to webhooks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -50,6 +83,11 @@ pub struct FleetEvent {
     /// Whether the circuit breaker is tripped.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tripped: Option<bool>,
+    /// The repository that was created or removed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub repository: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub repository_id: Option<RepositoryId>,
 }
 
 impl FleetEvent {
@@ -65,7 +103,14 @@ impl FleetEvent {
             findings: Vec::new(),
             name: None,
             tripped: None,
+            repository: None,
+            repository_id: None,
         }
+    }
+
+    /// Names the event's repository or first finding.
+    pub fn subject(&self) -> Option<String> {
+        self.repository.clone().or_else(|| self.findings.first().map(EventFinding::display_name))
     }
 
     /// Creates the event that the `notify` step sends.
@@ -155,7 +200,7 @@ fn sanitize_for_chat(text: &str) -> String {
 }
 
 /// Summary of a finding in an event.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, sqlx_macros::FromRow)]
 pub struct EventFinding {
     pub id: i64,
     pub subject: String,

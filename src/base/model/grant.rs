@@ -6,10 +6,8 @@
 //! the TLS peer that it was issued to.
 
 mod credentials;
-mod receipt;
 
 pub use credentials::{Component, Credentials};
-pub use receipt::{Receipt, SignedReceipt};
 
 use crate::id::RepositoryId;
 use crate::key::{self, PublicKey, SignatureError};
@@ -44,7 +42,7 @@ keyword_enum!(
         Verify = "verify",
         /// Modify a replica: resync, initial copy or quarantine.
         Repair = "repair",
-        /// Create a repository from a client's stream.
+        /// Create a replica of a new repository.
         Import = "import",
         /// Take part in a push: receive objects, then prepare and finish the ref update.
         Push = "push",
@@ -94,7 +92,7 @@ impl Role {
 }
 
 /// The address and identity of an agent.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Endpoint {
     /// Fileserver name.
     pub name: String,
@@ -111,7 +109,7 @@ pub struct Grant {
     pub fleet: String,
     /// ID of the requesting component, which signs the grant.
     pub component: String,
-    /// The key of a client that is not a component, such as `trued repo import`, to which the
+    /// The key of a client that is not a component, such as a pre-receive hook, to which the
     /// grant is delegated. Only that client can present the grant.
     pub holder: Option<PublicKey>,
     pub action: Action,

@@ -4,6 +4,7 @@
 //! depends on none of them.
 
 pub mod attempt;
+pub mod audit;
 pub mod backoff;
 pub mod base;
 pub mod branch_rules;
@@ -17,8 +18,6 @@ pub mod event;
 pub mod exception;
 pub mod finding;
 pub mod fleet;
-pub mod forecast;
-pub mod git_token;
 pub mod goal;
 pub mod goal_check;
 pub mod grant;
@@ -32,14 +31,13 @@ pub mod labels;
 pub mod lfs;
 pub mod mirror;
 pub mod operator;
-pub mod per_id;
 pub mod permissions;
 pub mod placement;
 pub mod published;
 pub mod push;
 pub mod query;
 pub mod refname;
-pub mod report;
+pub mod request_counts;
 pub mod revision;
 pub mod rng;
 pub mod route_override;
@@ -51,11 +49,10 @@ pub mod ssh_key;
 pub mod step;
 pub mod storage_limit;
 mod time;
+pub mod token;
 pub mod traffic;
-pub mod trend;
 pub mod units;
 pub mod version;
-pub mod window;
 pub mod wire;
 
 pub use time::{Millis, Timestamp};

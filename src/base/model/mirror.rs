@@ -5,10 +5,46 @@ use crate::push::{HEAD, RefListing};
 use crate::refname::{self, NewNameError};
 use crate::wire::push::{RefCommand, RefName};
 use serde::{Deserialize, Serialize};
+use std::borrow::Borrow;
 use std::collections::BTreeMap;
 
-/// Patterns of the refs that are mirrored by default.
-pub const DEFAULT_REF_PATTERNS: &str = "refs/heads/* refs/tags/*";
+/// The patterns of a mirror's refs. Stored with spaces between them, which no ref name contains.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RefPatterns(String);
+
+impl RefPatterns {
+    const SEPARATOR: &str = " ";
+
+    /// Each pattern must satisfy [`is_valid_pattern`].
+    pub fn new(patterns: &[impl Borrow<str>]) -> Self {
+        Self(patterns.join(Self::SEPARATOR))
+    }
+
+    pub fn iter(&self) -> impl Iterator<Item = &str> {
+        self.0.split(Self::SEPARATOR)
+    }
+
+    /// Returns whether any pattern matches a ref.
+    pub fn matches(&self, name: &[u8]) -> bool {
+        self.iter().any(|pattern| matches_pattern(pattern, name))
+    }
+
+    /// Returns the stored form.
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+}
+
+impl Default for RefPatterns {
+    fn default() -> Self {
+        Self::new(&["refs/heads/*", "refs/tags/*"])
+    }
+}
+
+crate::column_type!(RefPatterns as String {
+    encode: |patterns| patterns.0.clone(),
+    decode: |stored| Ok(Self(stored)),
+});
 
 /// Credentials for a mirror's upstream. The API accepts them but never returns them.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
@@ -58,8 +94,7 @@ pub fn is_skipped(current: &RefListing, name: &[u8]) -> bool {
 pub struct EmptiedUpstream(&'static str);
 
 /// Returns the atomic update that makes the refs that match `patterns` equal to `upstream`, and
-/// points `HEAD` at `head` if that branch is mirrored. `patterns` are separated by spaces. The
-/// result is empty if nothing differs.
+/// points `HEAD` at `head` if that branch is mirrored. The result is empty if nothing differs.
 ///
 /// Without such a `head`, the branch that `HEAD` is on is kept. If its name conflicts with an
 /// upstream branch, `HEAD` moves to that branch instead.
@@ -68,12 +103,11 @@ pub struct EmptiedUpstream(&'static str);
 /// Fails if the upstream appears to have lost its data.
 pub fn plan_pull(
     current: &RefListing,
-    patterns: &str,
+    patterns: &RefPatterns,
     head: Option<&str>,
     upstream: impl IntoIterator<Item = (Vec<u8>, RefTarget)>,
 ) -> Result<Vec<RefCommand>, EmptiedUpstream> {
-    let is_mirrored =
-        |name: &RefName| patterns.split(' ').any(|pattern| matches_pattern(pattern, &name.0));
+    let is_mirrored = |name: &RefName| patterns.matches(&name.0);
     let desired: BTreeMap<RefName, RefTarget> = upstream
         .into_iter()
         .map(|(name, target)| (RefName(name), target))
@@ -160,7 +194,7 @@ mod tests {
     fn plan(from: &RefListing, to: &RefListing) -> Result<Vec<RefCommand>, EmptiedUpstream> {
         let RefTarget::Symbolic(head) = &to.head else { unreachable!() };
         let refs = to.refs.iter().map(|(name, target)| (name.0.clone(), target.clone()));
-        plan_pull(from, DEFAULT_REF_PATTERNS, Some(head), refs)
+        plan_pull(from, &RefPatterns::default(), Some(head), refs)
     }
 
     #[test]
@@ -202,7 +236,7 @@ mod tests {
         ] {
             let mut current = listing(&[old], "1");
             let refs = listing(&[new], "1").refs.into_iter().map(|(name, to)| (name.0, to));
-            let commands = plan_pull(&current, DEFAULT_REF_PATTERNS, None, refs).unwrap();
+            let commands = plan_pull(&current, &RefPatterns::default(), None, refs).unwrap();
             let rules = CommandRules { atomic: true, by_server: true, format: ObjectFormat::Sha1 };
             let decisions = decide(&commands, &current, rules).decisions;
             assert_eq!(decisions, vec![CommandDecision::Accept; commands.len()], "{old} to {new}");

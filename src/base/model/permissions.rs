@@ -2,6 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
+/// User name of anonymous Git clients. Credentials may not use it.
+pub const ANONYMOUS_USER: &str = "anonymous";
+
 /// Maximum number of patterns per credential.
 const MAX_PATTERNS: usize = 100;
 /// Maximum length of a pattern, in bytes.

@@ -11,7 +11,7 @@ use crate::finding::{Deferral, Subject};
 use crate::fleet::{Fileserver, ObjectFormat};
 use crate::id::{FileserverId, RepositoryId};
 use crate::labels::Labels;
-use crate::step::Step;
+use crate::step::ShiftKind;
 
 /// A repository that is about to be created.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -63,10 +63,9 @@ pub struct Shift {
 impl Shift {
     /// Returns `None` if the plan leaves every replica where it is.
     pub fn of(subject: &Subject, plan: &Plan) -> Option<Self> {
-        let to = match plan.step {
-            Step::Replicate | Step::Move => plan.destination_id,
-            Step::Remove => None,
-            _ => return None,
+        let to = match plan.step.shift()? {
+            ShiftKind::Add | ShiftKind::Move => plan.destination_id,
+            ShiftKind::Remove => None,
         };
         Some(Self { repository: plan.repository_id?, from: plan.vacated(subject), to })
     }

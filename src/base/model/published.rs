@@ -83,6 +83,7 @@ pub const PUBLISHED: &[Relation] = &[
     internal("due_backups", REPOSITORY, "Repositories whose backup is out of date"),
     internal("exceptions", NONE, "Pauses, mutes, quotas, debug rules and temporary limits"),
     internal("expirable_backup_chains", REPOSITORY, "Backup chains that may be deleted"),
+    internal("failing_goals", NONE, "Goals whose evaluations keep failing"),
     internal("fileserver_bases", FILESERVER, "The bases that forks link on each fileserver"),
     internal("fileserver_flows", FILESERVER, "Bytes in transit for each fileserver"),
     internal("fileservers", NONE, "The table behind fileserver_status"),
@@ -111,17 +112,18 @@ pub const PUBLISHED: &[Relation] = &[
     internal("restriction_verdicts", FILESERVER, "Whether a placement rule allows a fileserver"),
     internal("restriction_zones", NONE, "The number of zones that each restriction allows"),
     internal("restrictions", NONE, "Distinct results of the placement rules"),
+    internal("stalled_repairs", NONE, "Goals with ready findings whose repair makes no progress"),
     internal("storage_limits", NONE, "The goals whose findings refuse growth now"),
     internal("tombstones", REPOSITORY, "Purged repositories and abandoned imports"),
     internal("uneven_repositories", REPOSITORY, "Repositories whose zones could be more even"),
     internal("usage_changes", &["owner"], "Pending changes to the usage of owners"),
-    internal("webhook_events", REPOSITORY, "Undelivered push events and notifications"),
-    internal("webhook_subscriptions", NONE, "Webhooks that get durable events"),
+    internal("webhook_events", REPOSITORY, "Undelivered webhook events"),
+    internal("webhook_subscriptions", NONE, "The events that each webhook gets"),
     internal("zone_evenness", REPOSITORY, "What repositories.uneven_from should be"),
 ];
 
 /// Tables that only trued reads, such as keys, passwords and migration metadata.
-pub const PRIVATE: [&str; 23] = [
+pub const PRIVATE: [&str; 20] = [
     "_sqlx_migrations",
     "bases",
     "branch_rules",
@@ -130,12 +132,9 @@ pub const PRIVATE: [&str; 23] = [
     "fileserver_minutes",
     "fleet",
     "former_names",
-    "git_tokens",
     "goals_role",
-    "join_tokens",
     "leases",
     "mirror_credentials",
-    "programs",
     "removal_markers",
     "request_minutes",
     "revision_files",

@@ -19,7 +19,7 @@ pub struct RouteOverride {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum OverrideError {
     /// The token is malformed or its signature is wrong.
-    #[error("the routing override is invalid: it was not issued by `trued route override`")]
+    #[error("the routing override is invalid: it was not issued by `trued repo route-override`")]
     Invalid,
     #[error("the routing override has expired; remove it or issue a new one")]
     Expired,

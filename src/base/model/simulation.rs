@@ -7,9 +7,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::fleet::{Fileserver, Intent};
-use crate::humanize::{
-    format_count, format_duration, format_list, format_number, format_size, percent,
-};
+use crate::humanize::{format_count, format_duration, format_list, format_number, format_size};
 use crate::id::FileserverId;
 use crate::labels::Labels;
 use crate::{ByteSize, Millis, keyword_enum};
@@ -393,8 +391,7 @@ fn format_examples(names: &[String], count: u64) -> String {
 
 impl DiskChange {
     fn describe(&self) -> String {
-        let [before, after] =
-            [self.before, self.after].map(|used| percent(used.as_i64(), self.capacity.as_i64()));
+        let [before, after] = [self.before, self.after].map(|used| used.percent_of(self.capacity));
         if before == after {
             let before = format_size(self.before);
             let after = format_size(self.after);

@@ -1,7 +1,6 @@
 //! The repair steps, and one table of their properties. The planner plans each step in `plan`, and
-//! the worker runs it in `steps`.
+//! the worker runs it in `steps`. Other code asks for a property instead of listing steps.
 
-use crate::finding::DESIRED_REPLICAS;
 use crate::goal::SubjectKind;
 use crate::keyword_enum;
 
@@ -61,81 +60,302 @@ keyword_enum!(
 const DUE_PRIORITY: i32 = 500;
 
 impl Step {
+    /// No property has a default, so that a new step must decide each one.
+    #[allow(clippy::too_many_lines, reason = "one row for each step")]
     pub const fn properties(self) -> StepProperties {
-        use Scheduling::{Background, Check, Maintenance, Preemptible, Uninterrupted};
-        use StepProperties as Row;
-
         match self {
-            Self::Resync => Row { transfers_data: true, ..Row::for_replica(Uninterrupted) },
-            Self::Replicate => Row {
-                transfers_data: true,
-                creates_replica: true,
-                ..Row::for_repository(Uninterrupted)
+            Self::Resync => StepProperties {
+                subject: Some(SubjectKind::Replica),
+                outlives_repository: false,
+                purpose: Purpose::Redundancy,
+                scheduling: Scheduling::Uninterrupted,
+                impact: Impact::KeepsData,
+                placement: Some(PlacementEffect {
+                    shift: None,
+                    transfers_data: true,
+                    chooses_fileservers: false,
+                    strict_rule_check: StrictRuleCheck::Never,
+                }),
             },
-            Self::Move => Row {
-                transfers_data: true,
-                creates_replica: true,
-                ..Row::for_replica(Uninterrupted)
+            Self::Replicate => StepProperties {
+                subject: Some(SubjectKind::Repository),
+                outlives_repository: false,
+                purpose: Purpose::Redundancy,
+                scheduling: Scheduling::Uninterrupted,
+                impact: Impact::KeepsData,
+                placement: Some(PlacementEffect {
+                    shift: Some(ShiftKind::Add),
+                    transfers_data: true,
+                    chooses_fileservers: true,
+                    strict_rule_check: StrictRuleCheck::IfAny,
+                }),
             },
-            Self::MoveRemoved => Row {
-                transfers_data: true,
-                is_destructive: true,
+            Self::Move => StepProperties {
+                subject: Some(SubjectKind::Replica),
+                outlives_repository: false,
+                purpose: Purpose::Prevention,
+                scheduling: Scheduling::Uninterrupted,
+                impact: Impact::KeepsData,
+                placement: Some(PlacementEffect {
+                    shift: Some(ShiftKind::Move),
+                    transfers_data: true,
+                    chooses_fileservers: true,
+                    strict_rule_check: StrictRuleCheck::IfAny,
+                }),
+            },
+            Self::MoveRemoved => StepProperties {
+                subject: Some(SubjectKind::Replica),
                 outlives_repository: true,
-                ..Row::for_replica(Uninterrupted)
+                purpose: Purpose::Policy,
+                scheduling: Scheduling::Uninterrupted,
+                impact: Impact::Deletes("moves the replicas of removed repositories"),
+                placement: Some(PlacementEffect {
+                    shift: None,
+                    transfers_data: true,
+                    chooses_fileservers: true,
+                    strict_rule_check: StrictRuleCheck::IfAny,
+                }),
             },
-            Self::Verify => Row::for_replica(Check),
-            Self::Scrub | Self::Repack => Row::for_replica(Maintenance),
-            Self::PurgeUnreachable => Row { is_destructive: true, ..Row::for_replica(Preemptible) },
-            Self::Resume => Row::for_replica(Uninterrupted),
-            Self::Remove => Row { is_destructive: true, ..Row::for_replica(Uninterrupted) },
-            Self::Purge => Row {
-                is_destructive: true,
+            Self::Verify => StepProperties {
+                subject: Some(SubjectKind::Replica),
+                outlives_repository: false,
+                purpose: Purpose::Consistency,
+                scheduling: Scheduling::Check,
+                impact: Impact::KeepsData,
+                placement: None,
+            },
+            Self::Scrub => StepProperties {
+                subject: Some(SubjectKind::Replica),
+                outlives_repository: false,
+                purpose: Purpose::Prevention,
+                scheduling: Scheduling::Maintenance,
+                impact: Impact::KeepsData,
+                placement: None,
+            },
+            Self::Repack => StepProperties {
+                subject: Some(SubjectKind::Replica),
+                outlives_repository: false,
+                purpose: Purpose::Policy,
+                scheduling: Scheduling::Maintenance,
+                impact: Impact::KeepsData,
+                placement: None,
+            },
+            Self::PurgeUnreachable => StepProperties {
+                subject: Some(SubjectKind::Replica),
+                outlives_repository: false,
+                purpose: Purpose::Policy,
+                scheduling: Scheduling::Preemptible,
+                impact: Impact::Deletes("deletes unreachable objects"),
+                placement: None,
+            },
+            Self::Resume => StepProperties {
+                subject: Some(SubjectKind::Replica),
+                outlives_repository: false,
+                purpose: Purpose::Consistency,
+                scheduling: Scheduling::Uninterrupted,
+                impact: Impact::KeepsData,
+                placement: Some(PlacementEffect {
+                    shift: None,
+                    transfers_data: false,
+                    chooses_fileservers: false,
+                    strict_rule_check: StrictRuleCheck::IfAny,
+                }),
+            },
+            Self::Remove => StepProperties {
+                subject: Some(SubjectKind::Replica),
+                outlives_repository: false,
+                purpose: Purpose::Cleanup,
+                scheduling: Scheduling::Uninterrupted,
+                impact: Impact::Deletes("removes replicas"),
+                placement: Some(PlacementEffect {
+                    shift: Some(ShiftKind::Remove),
+                    transfers_data: false,
+                    chooses_fileservers: false,
+                    strict_rule_check: StrictRuleCheck::IfAny,
+                }),
+            },
+            Self::Purge => StepProperties {
+                subject: Some(SubjectKind::Replica),
                 outlives_repository: true,
-                ..Row::for_replica(Uninterrupted)
+                purpose: Purpose::Cleanup,
+                scheduling: Scheduling::Uninterrupted,
+                impact: Impact::Deletes("deletes replicas"),
+                placement: Some(PlacementEffect {
+                    shift: None,
+                    transfers_data: false,
+                    chooses_fileservers: false,
+                    strict_rule_check: StrictRuleCheck::Always,
+                }),
             },
-            Self::RecoverPush | Self::PullMirror => Row::for_repository(Uninterrupted),
-            Self::SetReplication => Row {
-                required_column: Some(DESIRED_REPLICAS),
-                ..Row::for_repository(Uninterrupted)
+            Self::RecoverPush => StepProperties {
+                subject: Some(SubjectKind::Repository),
+                outlives_repository: false,
+                purpose: Purpose::Availability,
+                scheduling: Scheduling::Uninterrupted,
+                impact: Impact::KeepsData,
+                placement: None,
             },
-            Self::BackUp | Self::ReconcileLfs => {
-                Row { outlives_repository: true, ..Row::for_repository(Background) }
-            }
-            Self::VerifyBackup => {
-                Row { outlives_repository: true, ..Row::for_repository(Maintenance) }
-            }
-            Self::ExpireBackups => Row {
-                is_destructive: true,
+            Self::SetReplication => StepProperties {
+                subject: Some(SubjectKind::Repository),
+                outlives_repository: false,
+                purpose: Purpose::Policy,
+                scheduling: Scheduling::Uninterrupted,
+                impact: Impact::SetsFactor,
+                placement: Some(PlacementEffect {
+                    shift: None,
+                    transfers_data: false,
+                    chooses_fileservers: true,
+                    strict_rule_check: StrictRuleCheck::Never,
+                }),
+            },
+            Self::BackUp => StepProperties {
+                subject: Some(SubjectKind::Repository),
                 outlives_repository: true,
-                ..Row::for_repository(Background)
+                purpose: Purpose::Backup,
+                scheduling: Scheduling::Background,
+                impact: Impact::KeepsData,
+                placement: None,
             },
-            Self::ScrubLfs => Row::for_repository(Maintenance),
-            Self::RemoveRepository => {
-                Row { is_destructive: true, ..Row::for_repository(Uninterrupted) }
-            }
-            Self::Notify => Row::new(None, Uninterrupted),
-            Self::Exec => Row { runs_program: true, ..Row::new(None, Uninterrupted) },
+            Self::VerifyBackup => StepProperties {
+                subject: Some(SubjectKind::Repository),
+                outlives_repository: true,
+                purpose: Purpose::Backup,
+                scheduling: Scheduling::Maintenance,
+                impact: Impact::KeepsData,
+                placement: None,
+            },
+            Self::ExpireBackups => StepProperties {
+                subject: Some(SubjectKind::Repository),
+                outlives_repository: true,
+                purpose: Purpose::Policy,
+                scheduling: Scheduling::Background,
+                impact: Impact::Deletes("deletes backups"),
+                placement: None,
+            },
+            Self::ReconcileLfs => StepProperties {
+                subject: Some(SubjectKind::Repository),
+                outlives_repository: true,
+                purpose: Purpose::Consistency,
+                scheduling: Scheduling::Background,
+                impact: Impact::KeepsData,
+                placement: None,
+            },
+            Self::ScrubLfs => StepProperties {
+                subject: Some(SubjectKind::Repository),
+                outlives_repository: false,
+                purpose: Purpose::Prevention,
+                scheduling: Scheduling::Maintenance,
+                impact: Impact::KeepsData,
+                placement: None,
+            },
+            Self::PullMirror => StepProperties {
+                subject: Some(SubjectKind::Repository),
+                outlives_repository: false,
+                purpose: Purpose::Policy,
+                scheduling: Scheduling::Uninterrupted,
+                impact: Impact::KeepsData,
+                placement: None,
+            },
+            Self::RemoveRepository => StepProperties {
+                subject: Some(SubjectKind::Repository),
+                outlives_repository: false,
+                purpose: Purpose::Policy,
+                scheduling: Scheduling::Uninterrupted,
+                impact: Impact::Deletes("removes repositories"),
+                placement: Some(PlacementEffect {
+                    shift: None,
+                    transfers_data: false,
+                    chooses_fileservers: false,
+                    strict_rule_check: StrictRuleCheck::Never,
+                }),
+            },
+            Self::Notify => StepProperties {
+                subject: None,
+                outlives_repository: false,
+                purpose: Purpose::Policy,
+                scheduling: Scheduling::Uninterrupted,
+                impact: Impact::Reports,
+                placement: None,
+            },
+            Self::Exec => StepProperties {
+                subject: None,
+                outlives_repository: false,
+                purpose: Purpose::Policy,
+                scheduling: Scheduling::Uninterrupted,
+                impact: Impact::RunsProgram,
+                placement: None,
+            },
         }
     }
 
     /// Whether the step restores data or availability after a fault, or records the fault for one
     /// that does.
-    pub const fn heals(self) -> bool {
-        matches!(
-            self,
-            Self::Resync
-                | Self::Replicate
-                | Self::Verify
-                | Self::Resume
-                | Self::RecoverPush
-                | Self::ReconcileLfs
-        )
+    pub fn heals(self) -> bool {
+        self.restores_service() || self.properties().purpose == Purpose::Consistency
+    }
+
+    pub const fn restores_service(self) -> bool {
+        matches!(self.properties().purpose, Purpose::Redundancy | Purpose::Availability)
+    }
+
+    pub const fn is_destructive(self) -> bool {
+        matches!(self.properties().impact, Impact::Deletes(_))
+    }
+
+    pub fn only_reports(self) -> bool {
+        self.properties().impact == Impact::Reports
+    }
+
+    pub fn sets_factor(self) -> bool {
+        self.properties().impact == Impact::SetsFactor
+    }
+
+    pub fn runs_program(self) -> bool {
+        self.properties().impact == Impact::RunsProgram
+    }
+
+    /// Whether the step leaves the repair itself to a person or another system.
+    pub fn delegates(self) -> bool {
+        self.only_reports() || self.runs_program()
     }
 
     /// Whether the step deletes data, or can lead to that: by a lower factor or through a program.
     pub const fn may_delete(self) -> bool {
-        let properties = self.properties();
-        properties.is_destructive || properties.runs_program || matches!(self, Self::SetReplication)
+        match self.properties().impact {
+            Impact::Deletes(_) | Impact::SetsFactor | Impact::RunsProgram => true,
+            Impact::Reports | Impact::KeepsData => false,
+        }
+    }
+
+    pub const fn changes_placement(self) -> bool {
+        self.properties().placement.is_some()
+    }
+
+    pub fn shift(self) -> Option<ShiftKind> {
+        self.properties().placement?.shift
+    }
+
+    pub fn transfers_data(self) -> bool {
+        self.properties().placement.is_some_and(|effect| effect.transfers_data)
+    }
+
+    pub fn chooses_fileservers(self) -> bool {
+        self.properties().placement.is_some_and(|effect| effect.chooses_fileservers)
+    }
+
+    /// Whether the step copies a repository, even a removed one, to a further fileserver.
+    pub fn places_copy(self) -> bool {
+        self.transfers_data() && self.chooses_fileservers()
+    }
+
+    /// Whether the step inserts a replica row in state `creating`, which is deleted on failure.
+    pub fn creates_replica(self) -> bool {
+        self.places_copy() && self.shift().is_some()
+    }
+
+    /// Whether the step recurs on a healthy fleet, so that its successes are soon forgotten.
+    pub const fn is_routine(self) -> bool {
+        self.properties().scheduling.is_preemptible() && !self.may_delete()
     }
 
     /// Returns whether the step is optional work at this priority. Optional work gives way to all
@@ -148,47 +368,77 @@ impl Step {
 
 /// What goals, the planner, the queue and the worker need to know about a step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[allow(clippy::struct_excessive_bools, reason = "independent columns of a table")]
 pub struct StepProperties {
     /// The kind of subject that the step requires, or `None` if it accepts any.
     pub subject: Option<SubjectKind>,
-    pub scheduling: Scheduling,
-    /// The column that a goal must return to use the step, besides its subject.
-    pub required_column: Option<&'static str>,
-    /// Copies from a source to its destination. Those bytes count as used before they arrive.
-    pub transfers_data: bool,
-    /// Inserts a replica row in state `creating`, which is deleted on failure.
-    pub creates_replica: bool,
-    /// Removes data, so it runs only after a recheck has confirmed its finding.
-    pub is_destructive: bool,
     /// Also runs after its repository was removed or purged.
     pub outlives_repository: bool,
-    /// Runs an operator's program, which only some workers allow. A program reports no progress,
-    /// enforces its own deadline, and may outlive its attempt for a moment.
-    pub runs_program: bool,
+    pub purpose: Purpose,
+    pub scheduling: Scheduling,
+    pub impact: Impact,
+    /// `None` if the step changes neither which replicas a repository has nor how many it needs.
+    pub placement: Option<PlacementEffect>,
 }
 
-impl StepProperties {
-    const fn new(subject: Option<SubjectKind>, scheduling: Scheduling) -> Self {
-        Self {
-            subject,
-            scheduling,
-            required_column: None,
-            transfers_data: false,
-            creates_replica: false,
-            is_destructive: false,
-            outlives_repository: false,
-            runs_program: false,
-        }
-    }
+/// What the fleet loses if a step stops running.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Purpose {
+    /// Gives a repository one more healthy replica.
+    Redundancy,
+    /// Lets a repository accept pushes again.
+    Availability,
+    /// Makes the database and the stored data agree after a fault.
+    Consistency,
+    /// Finds latent damage, or moves a replica before its place costs the write quorum.
+    Prevention,
+    Backup,
+    /// Disposes of the replicas that other steps leave behind.
+    Cleanup,
+    /// Does what an operator wants, without protecting data.
+    Policy,
+}
 
-    const fn for_replica(scheduling: Scheduling) -> Self {
-        Self::new(Some(SubjectKind::Replica), scheduling)
-    }
+/// What a step can do to data.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Impact {
+    /// Changes nothing, so its finding stays open.
+    Reports,
+    KeepsData,
+    /// Runs only after a recheck has confirmed its finding. The text completes "the goal …".
+    Deletes(&'static str),
+    /// Sets the replication factor that its goal returns. A lower one leads to removals.
+    SetsFactor,
+    /// Runs an operator's program, which only some workers allow. A program reports no progress,
+    /// enforces its own deadline, and may outlive its attempt for a moment.
+    RunsProgram,
+}
 
-    const fn for_repository(scheduling: Scheduling) -> Self {
-        Self::new(Some(SubjectKind::Repository), scheduling)
-    }
+/// How a step changes a repository's replicas. `trued plan` simulates such steps.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PlacementEffect {
+    pub shift: Option<ShiftKind>,
+    /// Copies from a source to its destination. Those bytes count as used before they arrive.
+    pub transfers_data: bool,
+    /// Its plan needs fileservers that the placement rules allow.
+    pub chooses_fileservers: bool,
+    pub strict_rule_check: StrictRuleCheck,
+}
+
+/// The kind of [`Shift`](crate::placement::Shift) that a step makes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ShiftKind {
+    Add,
+    Move,
+    Remove,
+}
+
+/// When a worker queries the strict placement rules before it runs a step.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum StrictRuleCheck {
+    Never,
+    IfAny,
+    /// Even without a rule: the verdict of one that was just turned off must not cause a purge.
+    Always,
 }
 
 /// How a step gives way to other work.
@@ -220,5 +470,26 @@ impl Scheduling {
 
     pub const fn is_maintenance(self) -> bool {
         matches!(self, Self::Maintenance)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn names(has_property: fn(Step) -> bool) -> Vec<&'static str> {
+        Step::ALL.iter().copied().filter(|step| has_property(*step)).map(Step::as_str).collect()
+    }
+
+    /// Views, a partial index and some statements spell these lists. Change them together.
+    #[test]
+    fn lists_of_steps_in_sql_are_complete() {
+        assert_eq!(names(Step::creates_replica), ["replicate", "move"]);
+        assert_eq!(names(Step::places_copy), ["replicate", "move", "move-removed"]);
+        assert_eq!(
+            names(|step| step.shift().is_some() || step.sets_factor()),
+            ["replicate", "move", "remove", "set-replication"]
+        );
+        assert_eq!(names(Step::runs_program), ["exec"]);
     }
 }

@@ -1,7 +1,7 @@
 //! Git traffic as agents record and govern it: operations, their cost, and quotas.
 
-use crate::git_token::ANONYMOUS_USER;
 use crate::id::RepositoryId;
+use crate::permissions::ANONYMOUS_USER;
 use crate::{ByteSize, Millis, Timestamp, keyword_enum};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -245,7 +245,18 @@ pub struct TrafficStatus {
 }
 
 /// Sums over a set of [`OperationRecord`]s.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(
+    Debug,
+    Clone,
+    Copy,
+    Default,
+    PartialEq,
+    Eq,
+    Serialize,
+    Deserialize,
+    utoipa::ToSchema,
+    sqlx_macros::FromRow,
+)]
 pub struct TrafficTotals {
     /// Number of requests.
     pub requests: i64,

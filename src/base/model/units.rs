@@ -108,6 +108,11 @@ impl ByteSize {
         Self(self.0.saturating_sub(other.0))
     }
 
+    /// Returns how much of `capacity` this size fills, from 0 to 100.
+    pub fn percent_of(self, capacity: Self) -> i64 {
+        crate::humanize::percent(self.as_i64(), capacity.as_i64())
+    }
+
     pub const fn as_u64(self) -> u64 {
         self.0
     }

@@ -5,15 +5,15 @@
 //! Routers also cache routes in Redis, and treat every failure as a miss.
 
 mod notifications;
-mod outbox;
 mod redis_cache;
 mod redis_transport;
+mod send_buffer;
 mod settings;
 mod trigger;
 
 pub use notifications::{AttemptNotifier, NotificationListener};
-pub use outbox::{DeliveryCounts, Outbox, TransportStatus};
 pub use redis_cache::RedisCache;
 pub use redis_transport::{RedisTransport, RedisTransportError};
+pub use send_buffer::{DeliveryCounts, SendBuffer, TransportStatus};
 pub use settings::RedisSettings;
 pub use trigger::{EvaluationRequest, ReconcileTrigger};

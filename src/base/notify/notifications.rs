@@ -1,6 +1,6 @@
 //! Notifications that wake workers when an attempt may be claimable.
 
-use super::Outbox;
+use super::SendBuffer;
 use futures::FutureExt as _;
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,32 +13,32 @@ const IDLE_SIGNAL_INTERVAL: Duration = Duration::from_millis(500);
 /// Sends and receives notifications. Clones share state.
 ///
 /// Within a process, listeners watch a counter. Notifications are never lost, but they coalesce: a
-/// thousand of them wake a listener once. Other processes are notified through the outbox, if there
-/// is one.
+/// thousand of them wake a listener once. Other processes are notified through the send buffer, if
+/// there is one.
 #[derive(Debug, Clone)]
 pub struct AttemptNotifier {
     counter: Arc<watch::Sender<u64>>,
     idle: Arc<Notify>,
-    outbox: Option<Outbox>,
+    send_buffer: Option<SendBuffer>,
 }
 
 impl AttemptNotifier {
     /// Creates a notifier for this process only. Workers in other processes find attempts by
     /// polling.
     pub fn in_process() -> Self {
-        Self::with_outbox(None)
+        Self::with_send_buffer(None)
     }
 
-    /// Creates a notifier that also forwards to other processes through the outbox.
-    pub fn with_outbox(outbox: Option<Outbox>) -> Self {
-        Self { counter: Arc::new(watch::Sender::new(0)), idle: Arc::default(), outbox }
+    /// Creates a notifier that also forwards to other processes through the send buffer.
+    pub fn with_send_buffer(send_buffer: Option<SendBuffer>) -> Self {
+        Self { counter: Arc::new(watch::Sender::new(0)), idle: Arc::default(), send_buffer }
     }
 
     /// Wakes all local listeners and queues the attempt IDs for a listener in another process.
     pub fn notify(&self, ids: &[AttemptId]) {
         self.wake_local();
-        if let Some(outbox) = &self.outbox {
-            outbox.notify(ids);
+        if let Some(send_buffer) = &self.send_buffer {
+            send_buffer.notify(ids);
         }
     }
 

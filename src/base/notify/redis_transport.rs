@@ -8,7 +8,7 @@
 //! The blocking pop uses a dedicated connection without a response timeout. A timeout would fire
 //! during the wait and leave the connection unusable.
 
-use super::outbox::{Outbox, OutboxBatch};
+use super::send_buffer::{MessageBatch, SendBuffer};
 use super::{AttemptNotifier, ReconcileTrigger, RedisSettings};
 use futures::StreamExt as _;
 use redis::aio::{MultiplexedConnection, PubSub};
@@ -25,6 +25,8 @@ use trued_model::rng::Rng;
 use trued_runtime::http::TrustedRoots;
 use trued_runtime::periodic::Ticker;
 
+/// Older notifications are dropped, and polling finds their attempts.
+const MAX_NOTIFICATIONS: usize = 2_000;
 /// Timeout for connecting and for non-blocking commands.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout of a blocking pop. A dead peer is detected after twice this time.
@@ -61,7 +63,7 @@ impl From<RedisError> for RedisTransportError {
     }
 }
 
-/// The Redis transport of one process. Clones share the outbox.
+/// The Redis transport of one process. Clones share the send buffer.
 #[derive(Clone)]
 pub struct RedisTransport {
     info: ConnectionInfo,
@@ -70,7 +72,7 @@ pub struct RedisTransport {
     channel: String,
     /// Random ID used to ignore this process's own triggers.
     sender: String,
-    outbox: Outbox,
+    send_buffer: SendBuffer,
     rng: Arc<Rng>,
 }
 
@@ -90,7 +92,7 @@ impl RedisTransport {
             list: format!("trued:{fleet}:reminders"),
             channel: format!("trued:{fleet}:nudges"),
             sender: format!("{:016x}", rng.next()),
-            outbox: Outbox::new(settings.max_notifications),
+            send_buffer: SendBuffer::new(MAX_NOTIFICATIONS),
             rng,
         };
         // Report an unreadable password file now instead of at the first connection.
@@ -101,15 +103,15 @@ impl RedisTransport {
     /// Checks once that Redis accepts writes.
     pub async fn check_writable(&self) -> Result<(), RedisTransportError> {
         let mut connection = self.connect(Some(TIMEOUT)).await?;
-        Ok(self.deliver(&mut connection, OutboxBatch::default()).await?)
+        Ok(self.deliver(&mut connection, MessageBatch::default()).await?)
     }
 
-    /// Returns the outbox that this transport sends from.
-    pub fn outbox(&self) -> &Outbox {
-        &self.outbox
+    /// Returns the send buffer that this transport sends from.
+    pub fn send_buffer(&self) -> &SendBuffer {
+        &self.send_buffer
     }
 
-    /// Sends the outbox's contents and monitors Redis until `stop` is cancelled.
+    /// Sends the send buffer's contents and monitors Redis until `stop` is cancelled.
     pub async fn send(self, stop: CancellationToken) {
         let mut failures = 0;
         let mut pause = Duration::ZERO;
@@ -117,7 +119,7 @@ impl RedisTransport {
         while ticker.tick(pause).await {
             let session = Box::pin(self.send_until_error(&mut failures));
             let Some(error) = stop.run_until_cancelled(session).await else { return };
-            if self.outbox.mark_down(&error.to_string()) {
+            if self.send_buffer.mark_down(&error.to_string()) {
                 tracing::warn!(
                     %error,
                     "Redis is unavailable; workers fall back to polling the database"
@@ -134,17 +136,17 @@ impl RedisTransport {
         };
         loop {
             // A timeout yields an empty batch, which serves as the health check.
-            let batch = tokio::time::timeout(HEALTH_CHECK_INTERVAL, self.outbox.take())
+            let batch = tokio::time::timeout(HEALTH_CHECK_INTERVAL, self.send_buffer.take())
                 .await
                 .unwrap_or_default();
             let count = batch.ids.len();
             if let Err(error) = self.deliver(&mut connection, batch).await {
-                self.outbox.record_delivery(0, count);
+                self.send_buffer.record_delivery(0, count);
                 return error.into();
             }
-            self.outbox.record_delivery(count, 0);
+            self.send_buffer.record_delivery(count, 0);
             *failures = 0;
-            if self.outbox.mark_up() {
+            if self.send_buffer.mark_up() {
                 tracing::info!("connected to Redis");
             }
             tokio::time::sleep(BATCH_INTERVAL).await;
@@ -155,12 +157,12 @@ impl RedisTransport {
     async fn deliver(
         &self,
         connection: &mut MultiplexedConnection,
-        batch: OutboxBatch,
+        batch: MessageBatch,
     ) -> RedisResult<()> {
         let mut pipe = redis::pipe();
         let trigger_messages = encode_triggers(&self.sender, &batch);
         if !batch.ids.is_empty() {
-            let window = isize::try_from(self.outbox.window()).unwrap_or(isize::MAX);
+            let window = isize::try_from(self.send_buffer.window()).unwrap_or(isize::MAX);
             pipe.cmd("RPUSH").arg(&self.list).arg(Vec::from(batch.ids)).ignore();
             pipe.cmd("LTRIM").arg(&self.list).arg(-window).arg(-1).ignore();
             pipe.cmd("EXPIRE").arg(&self.list).arg(LIST_LIFETIME.as_secs()).ignore();
@@ -336,7 +338,7 @@ fn connection_info(url: &str, roots: &TrustedRoots) -> RedisResult<ConnectionInf
 
 /// Encodes triggers as channel messages. Each is the sender ID, followed by an event or by nothing
 /// for a dispatch round.
-fn encode_triggers(sender: &str, batch: &OutboxBatch) -> Vec<String> {
+fn encode_triggers(sender: &str, batch: &MessageBatch) -> Vec<String> {
     let mut messages = Vec::new();
     if batch.dispatch {
         messages.push(sender.to_owned());
@@ -364,7 +366,7 @@ mod tests {
     use super::*;
 
     fn settings(url: &str) -> RedisSettings {
-        RedisSettings { url: url.to_owned(), max_notifications: 10, ..RedisSettings::default() }
+        RedisSettings { url: url.to_owned(), ..RedisSettings::default() }
     }
 
     fn redis(settings: &RedisSettings) -> Result<RedisTransport, RedisTransportError> {
@@ -404,7 +406,7 @@ mod tests {
         use futures::FutureExt as _;
         use trued_model::goal::GoalEvent;
         let events = [GoalEvent::ReplicaStale, GoalEvent::InventoryDrift].into();
-        let batch = OutboxBatch { dispatch: true, events, ..OutboxBatch::default() };
+        let batch = MessageBatch { dispatch: true, events, ..MessageBatch::default() };
         let deliver = |lines: &[String], own_id: &str| {
             let trigger = ReconcileTrigger::new();
             for line in lines {
@@ -418,17 +420,17 @@ mod tests {
         assert_eq!(deliver(&["me future-event".to_owned()], "you"), (None, None));
     }
 
-    // Notifying never blocks: the outbox accepts messages and reports that the transport is down.
+    // Notifying never blocks: the buffer accepts messages and reports that the transport is down.
     #[tokio::test]
     async fn unreachable_redis_is_reported_with_reason() {
         let redis = redis(&settings("redis://127.0.0.1:1")).unwrap();
-        let outbox = redis.outbox().clone();
+        let send_buffer = redis.send_buffer().clone();
         let stop = CancellationToken::new();
-        let notifications = AttemptNotifier::with_outbox(Some(outbox.clone()));
+        let notifications = AttemptNotifier::with_send_buffer(Some(send_buffer.clone()));
         notifications.notify(&[trued_model::id::AttemptId(7)]);
         let sending = redis.send(stop.clone());
         let reported = async {
-            while !matches!(outbox.transport_status(), crate::TransportStatus::Down { .. }) {
+            while !matches!(send_buffer.transport_status(), crate::TransportStatus::Down { .. }) {
                 tokio::task::yield_now().await;
             }
             stop.cancel();
@@ -436,7 +438,7 @@ mod tests {
         tokio::time::timeout(Duration::from_secs(10), async { tokio::join!(sending, reported) })
             .await
             .unwrap();
-        let crate::TransportStatus::Down { reason, .. } = outbox.transport_status() else {
+        let crate::TransportStatus::Down { reason, .. } = send_buffer.transport_status() else {
             panic!()
         };
         assert!(reason.contains("refused"), "{reason}");

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use trued_model::settings::format::{boolean, count, optional, path, redis_url};
+use trued_model::settings::format::{boolean, optional, path, redis_url};
 use trued_model::settings_section;
 
 settings_section! {
@@ -18,11 +18,6 @@ settings_section! {
         /// the password in the URL is used.
         #[format(optional(path()))]
         password_file: Option<PathBuf> = None,
-
-        /// Maximum notifications stored in Redis. Older ones are dropped, and polling finds their
-        /// attempts. The default matches `limits.fleet.in_flight`.
-        #[format(count(1..=100_000))]
-        max_notifications: usize = 2_000,
 
         /// Whether routers cache SSH keys and the routes of hot repositories, in memory and in
         /// Redis. Requires `redis.url`. Reads still see every acknowledged push, and routers may

@@ -5,7 +5,7 @@
 //! process. Events go to the local controller, which always runs next to the API. A process without
 //! a controller, such as a router, forwards them too. Only operators request a goal by name.
 
-use super::Outbox;
+use super::SendBuffer;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -53,7 +53,7 @@ struct Inner {
     events: Mutex<BTreeSet<GoalEvent>>,
     raised: Notify,
     dispatch: Notify,
-    outbox: Option<Outbox>,
+    send_buffer: Option<SendBuffer>,
     /// This process has no controller, so events are forwarded.
     remote_only: bool,
 }
@@ -64,15 +64,15 @@ impl ReconcileTrigger {
         Self::default()
     }
 
-    /// Creates a trigger that also forwards dispatch requests through the outbox.
-    pub fn with_outbox(outbox: Option<Outbox>) -> Self {
-        Self { inner: Arc::new(Inner { outbox, ..Inner::default() }) }
+    /// Creates a trigger that also forwards dispatch requests through the send buffer.
+    pub fn with_send_buffer(send_buffer: Option<SendBuffer>) -> Self {
+        Self { inner: Arc::new(Inner { send_buffer, ..Inner::default() }) }
     }
 
     /// Creates a trigger for a process without a controller. Events are also forwarded through the
-    /// outbox.
-    pub fn remote_only(outbox: Option<Outbox>) -> Self {
-        Self { inner: Arc::new(Inner { outbox, remote_only: true, ..Inner::default() }) }
+    /// send buffer.
+    pub fn remote_only(send_buffer: Option<SendBuffer>) -> Self {
+        Self { inner: Arc::new(Inner { send_buffer, remote_only: true, ..Inner::default() }) }
     }
 
     /// Makes this process's controller evaluate one goal immediately, or all goals for `None`.
@@ -83,8 +83,8 @@ impl ReconcileTrigger {
 
     /// Reports an event to the goals that it triggers. Call it after the change is committed.
     pub fn raise(&self, event: GoalEvent) {
-        match &self.inner.outbox {
-            Some(outbox) if self.inner.remote_only => outbox.raise(event),
+        match &self.inner.send_buffer {
+            Some(send_buffer) if self.inner.remote_only => send_buffer.raise(event),
             _ => self.raise_locally(event),
         }
     }
@@ -98,8 +98,8 @@ impl ReconcileTrigger {
     /// Requests an immediate round from the dispatching controller.
     pub fn dispatch(&self) {
         self.dispatch_locally();
-        if let Some(outbox) = &self.inner.outbox {
-            outbox.dispatch();
+        if let Some(send_buffer) = &self.inner.send_buffer {
+            send_buffer.dispatch();
         }
     }
 
@@ -145,19 +145,19 @@ mod tests {
 
     #[tokio::test]
     async fn only_process_without_controller_forwards_events() {
-        let outbox = Outbox::new(1);
+        let send_buffer = SendBuffer::new(1);
         let events = BTreeSet::from([GoalEvent::ReplicaStale, GoalEvent::InventoryDrift]);
-        let remote = ReconcileTrigger::remote_only(Some(outbox.clone()));
-        let local = ReconcileTrigger::with_outbox(Some(outbox.clone()));
+        let remote = ReconcileTrigger::remote_only(Some(send_buffer.clone()));
+        let local = ReconcileTrigger::with_send_buffer(Some(send_buffer.clone()));
         for event in &events {
             remote.raise(*event);
         }
         assert_eq!(remote.next_events().now_or_never(), None);
-        assert_eq!(outbox.take().await.events, events);
+        assert_eq!(send_buffer.take().await.events, events);
         for event in &events {
             local.raise(*event);
         }
-        assert!(outbox.take().now_or_never().is_none());
+        assert!(send_buffer.take().now_or_never().is_none());
         assert_eq!(local.next_events().now_or_never(), Some(events));
     }
 

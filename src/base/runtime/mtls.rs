@@ -8,10 +8,10 @@
 use anyhow::Context as _;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use hashlink::LruCache;
 use parking_lot::Mutex;
 use reqwest::ClientBuilder;
 use sha2::{Digest as _, Sha256};
-use std::collections::HashMap;
 use std::sync::Arc;
 use tokio_rustls::rustls::client::Resumption;
 use tokio_rustls::rustls::client::danger::{
@@ -132,13 +132,13 @@ impl Identity {
 pub struct PinnedClients {
     identity: Identity,
     configure: fn(ClientBuilder) -> ClientBuilder,
-    clients: Mutex<HashMap<Vec<PublicKey>, reqwest::Client>>,
+    clients: Mutex<LruCache<Vec<PublicKey>, reqwest::Client>>,
 }
 
 impl PinnedClients {
     /// Creates an empty cache. `configure` sets the timeouts and pool options of each client.
     pub fn new(identity: Identity, configure: fn(ClientBuilder) -> ClientBuilder) -> Self {
-        Self { identity, configure, clients: Mutex::default() }
+        Self { identity, configure, clients: Mutex::new(LruCache::new(MAX_CLIENTS)) }
     }
 
     pub const fn identity(&self) -> &Identity {
@@ -152,9 +152,6 @@ impl PinnedClients {
             return Ok(client.clone());
         }
         let client = (self.configure)(self.identity.client_builder(server_keys)?).build()?;
-        if clients.len() >= MAX_CLIENTS {
-            clients.clear();
-        }
         clients.insert(server_keys.to_vec(), client.clone());
         Ok(client)
     }

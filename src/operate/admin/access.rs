@@ -4,7 +4,6 @@
 pub mod branch_rules;
 pub mod components;
 pub(crate) mod credentials;
-pub mod git_tokens;
 pub mod join;
 pub(crate) mod protected_refs;
 pub mod secret;

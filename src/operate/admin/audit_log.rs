@@ -3,7 +3,7 @@
 use crate::error::AdminError;
 use crate::state::Admin;
 use trued_api_types::{AuditList, AuditLogEntry, AuditQuery, HistoryQuery};
-use trued_db::audit::{self, AuditFilter, AuditRecord};
+use trued_db::access::audit::{self, AuditFilter, AuditRecord};
 
 /// Lists audit log entries, newest first.
 pub async fn list(admin: &Admin, query: AuditQuery) -> Result<AuditList, AdminError> {

@@ -8,7 +8,8 @@ use crate::error::AdminError;
 use crate::validate::MAX_REASON_BYTES;
 use trued_api_types::ChangeResponse;
 use trued_db::Database;
-use trued_db::audit::{self, AuditEvent};
+use trued_db::access::audit::{self, AuditEvent, Audited};
+use trued_model::audit::AuditAction;
 use trued_model::humanize::truncate;
 
 /// A requested change: who makes it, why, and whether it is only previewed.
@@ -64,37 +65,37 @@ impl Change {
     /// or not at all.
     pub(crate) fn audited(
         &self,
-        action: &str,
+        action: AuditAction,
         subject: &str,
         detail: serde_json::Value,
-    ) -> Database {
+    ) -> Audited {
         self.db.with_audit(&self.event(action, subject, detail))
     }
 
     /// Like [`Self::audited`], with one entry for each subject and its detail.
     pub(crate) fn audited_each<'a>(
         &self,
-        action: &str,
+        action: AuditAction,
         entries: impl Iterator<Item = (&'a str, serde_json::Value)>,
-    ) -> Database {
-        entries.fold(self.db.clone(), |db, (subject, detail)| {
-            db.with_audit(&self.event(action, subject, detail))
-        })
+    ) -> Audited {
+        let events: Vec<_> =
+            entries.map(|(subject, detail)| self.event(action, subject, detail)).collect();
+        Audited::new(&self.db, &events)
     }
 
     /// Writes an audit entry by itself, for a change that is not one database transaction.
     pub(crate) async fn record(
         &self,
-        action: &str,
+        action: AuditAction,
         subject: &str,
         detail: serde_json::Value,
     ) -> Result<(), AdminError> {
         Ok(audit::append(&self.db, &self.event(action, subject, detail)).await?)
     }
 
-    fn event<'a>(
+    pub(crate) fn event<'a>(
         &'a self,
-        action: &'a str,
+        action: AuditAction,
         subject: &'a str,
         detail: serde_json::Value,
     ) -> AuditEvent<'a> {

@@ -16,5 +16,6 @@ pub mod removals;
 pub mod repositories;
 mod storage_limits;
 pub(crate) mod strict_rules;
+mod upload_body;
 
 const BRANCH_PREFIX: &str = "refs/heads/";

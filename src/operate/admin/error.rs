@@ -15,10 +15,14 @@ pub enum ErrorKind {
     BadRequest,
     /// The operator's role does not permit the request.
     Forbidden,
+    /// The operator may change the policy, but this change is one that only an admin may make.
+    NeedsAdmin,
     /// The resource does not exist.
     NotFound,
     /// The request conflicts with the current state.
     Refused,
+    /// An import failed, but has a new plan. The same request may succeed at once.
+    Replanned,
     /// The request would put data at risk.
     Unsafe,
     /// An internal error occurred.
@@ -35,13 +39,15 @@ pub struct AdminError {
     pub message: String,
     /// Suggested next step.
     pub hint: Option<String>,
+    /// What the client of a replanned import sends back.
+    pub avoid: Option<String>,
     /// Whether the database connection was lost during the operation.
     pub connection_lost: bool,
 }
 
 impl AdminError {
     fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
-        Self { kind, message: message.into(), hint: None, connection_lost: false }
+        Self { kind, message: message.into(), hint: None, avoid: None, connection_lost: false }
     }
 
     pub fn bad_request(message: impl Into<String>) -> Self {
@@ -52,12 +58,20 @@ impl AdminError {
         Self::new(ErrorKind::Forbidden, message)
     }
 
+    pub fn needs_admin(message: impl Into<String>) -> Self {
+        Self::new(ErrorKind::NeedsAdmin, message)
+    }
+
     pub fn not_found(message: impl Into<String>) -> Self {
         Self::new(ErrorKind::NotFound, message)
     }
 
     pub fn refused(message: impl Into<String>) -> Self {
         Self::new(ErrorKind::Refused, message)
+    }
+
+    pub fn replanned(message: impl Into<String>, avoid: String) -> Self {
+        Self { avoid: Some(avoid), ..Self::new(ErrorKind::Replanned, message) }
     }
 
     pub fn unsafe_now(message: impl Into<String>) -> Self {
@@ -156,7 +170,8 @@ mod tests {
     async fn invalid_statement_is_not_an_outage() {
         let pool = sqlx::SqlitePool::connect("sqlite::memory:").await.unwrap();
         let source = sqlx::query("SELECT no_such").execute(&pool).await.unwrap_err();
-        let problem = AdminError::from(DatabaseError::Sql { context: "reading goals", source });
+        let problem =
+            AdminError::from(DatabaseError::Sql { context: "reading goals".into(), source });
         assert_eq!(problem.kind, ErrorKind::Failed);
     }
 
@@ -167,8 +182,10 @@ mod tests {
 
     #[test]
     fn database_error_hint_includes_url_flag() {
-        let db_error =
-            DatabaseError::Sql { context: "reading goals", source: sqlx::Error::PoolTimedOut };
+        let db_error = DatabaseError::Sql {
+            context: "reading goals".into(),
+            source: sqlx::Error::PoolTimedOut,
+        };
         let problem = AdminError::from(db_error);
         assert_eq!(problem.kind, ErrorKind::Unavailable);
         let hint = problem.hint.unwrap();

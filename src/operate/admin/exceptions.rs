@@ -7,14 +7,17 @@ mod effects;
 use crate::change::{Change, changed, unchanged};
 use crate::error::{AdminError, check_role, did_you_mean};
 use crate::expiry::{format_timestamp, resolve_expiry};
-use crate::monitoring::health_checks::{self, muted};
 use crate::state::Admin;
 use crate::validate::reason;
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::time::Duration;
-use trued_api_types::{AddExceptionRequest, ChangeResponse, EndExceptionRequest, ExceptionList};
-use trued_db::{exceptions, repositories};
+use trued_api_types::{
+    AddExceptionRequest, ChangeResponse, EndExceptionRequest, ExceptionList, HealthCode, mutes,
+};
+use trued_db::policy::exceptions;
+use trued_db::storage::repositories;
+use trued_model::audit::AuditAction;
 use trued_model::exception::{Effect, Exception, ExceptionKind};
 use trued_model::id::RepositoryId;
 use trued_model::operator::{Operator, OperatorRole};
@@ -128,7 +131,7 @@ pub async fn add(
     let change = Change::new(&admin.db, &operator.name, Some(reason), request.dry_run);
     let write = async {
         let detail = json!({ "effect": shown, "until": until });
-        let db = change.audited("exception.add", &shown.target(), detail);
+        let db = change.audited(AuditAction::ExceptionAdd, &shown.target(), detail);
         let id = exceptions::put(&db, &effect, &operator.name, reason, until).await?;
         Ok(changed(format!("added exception {id}: {summary}")))
     };
@@ -188,7 +191,7 @@ pub async fn end(
     let summary = format!("exception {}: {kind} {target}", exception.id);
     let change = Change::new(&admin.db, &operator.name, reason.as_deref(), dry_run);
     let write = async {
-        let db = change.audited("exception.end", &target, json!({ "was": exception }));
+        let db = change.audited(AuditAction::ExceptionEnd, &target, json!({ "was": exception }));
         let existed = exceptions::end(&db, exception.id).await?;
         Ok(if existed { changed(format!("ended {summary}")) } else { unchanged(absent) })
     };
@@ -218,7 +221,7 @@ fn check_may_end(
 fn could_have_exception(definitions: &Definitions, name: &str) -> bool {
     name.parse::<i64>().is_ok()
         || name.split_once(':').is_some_and(|(kind, _)| kind.parse::<Dimension>().is_ok())
-        || definitions.goals.contains_key(muted::goal(name).unwrap_or(name))
-        || health_checks::ALL.iter().any(|code| code.eq_ignore_ascii_case(name))
+        || definitions.goals.contains_key(mutes::goal(name).unwrap_or(name))
+        || HealthCode::parse_ignoring_case(name).is_some()
         || definitions.limits(&[]).effective(name).is_some()
 }

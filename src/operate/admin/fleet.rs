@@ -1,6 +1,5 @@
 //! Fileservers: their registration, labels, evacuation and planned downtime.
 
-pub mod drain_history;
 pub mod drains;
 pub mod fileservers;
 pub mod labels;

@@ -8,6 +8,7 @@ pub mod branch_rules;
 pub mod rebuild;
 mod rebuilder;
 mod reconcile;
+pub mod report;
 mod roll_forward;
 pub mod verify;
 
@@ -16,13 +17,18 @@ use crate::monitoring::health_checks::is_retired_or_lost;
 use futures::future::join_all;
 use std::collections::VecDeque;
 use std::time::Duration;
-use trued_db::{Database, SchemaState, drains, fileservers};
+use trued_db::Database;
+use trued_db::engine::schema::SchemaState;
+use trued_db::topology::{drains, fileservers};
 use trued_model::contents::{ContentsPage, StoredReplica};
 use trued_model::grant::{Credentials, Endpoint};
 use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::wire::query::ContentsQuery;
 use trued_model::wire::{RpcErrorCode, calls, scope};
 use trued_rpc::{AgentClient, CallError};
+
+/// The actor in the audit log.
+const ACTOR: &str = "local";
 
 /// Replicas per page.
 const PAGE_SIZE: usize = 200;
@@ -78,29 +84,28 @@ impl InventoryContext {
     pub async fn close(self) {
         self.db.close().await;
     }
+}
 
-    /// Returns the named fileservers, or all that are not retired or lost if `names` is empty.
-    async fn fileservers(&self, names: &[String]) -> anyhow::Result<Vec<ScanTarget>> {
-        let all = fileservers::all(&self.db).await?;
-        if let Some(unknown) =
-            names.iter().find(|name| !all.iter().any(|fileserver| fileserver.name == **name))
-        {
-            return Err(AdminError::bad_request(format!(
-                "fileserver {unknown} is not in the database"
-            ))
-            .hint("specify an unregistered fileserver as NAME=RACK@URL")
-            .into());
-        }
-
-        let drains = drains::all(&self.db).await?;
-        let selected = all.into_iter().filter(|fileserver| {
-            names.contains(&fileserver.name)
-                || (names.is_empty() && !is_retired_or_lost(fileserver, &drains))
-        });
-        Ok(selected
-            .map(|fileserver| ScanTarget { id: fileserver.id, endpoint: fileserver.endpoint() })
-            .collect())
+/// Returns the named fileservers, or all that are not retired or lost if `names` is empty.
+async fn scan_targets(db: &Database, names: &[String]) -> Result<Vec<ScanTarget>, AdminError> {
+    let all = fileservers::all(db).await?;
+    if let Some(unknown) =
+        names.iter().find(|name| !all.iter().any(|fileserver| fileserver.name == **name))
+    {
+        return Err(AdminError::bad_request(format!(
+            "fileserver {unknown} is not in the database"
+        ))
+        .hint("specify an unregistered fileserver as NAME=RACK@URL"));
     }
+
+    let drains = drains::all(db).await?;
+    let selected = all.into_iter().filter(|fileserver| {
+        names.contains(&fileserver.name)
+            || (names.is_empty() && !is_retired_or_lost(fileserver, &drains))
+    });
+    Ok(selected
+        .map(|fileserver| ScanTarget { id: fileserver.id, endpoint: fileserver.endpoint() })
+        .collect())
 }
 
 /// A fileserver to scan.
@@ -138,13 +143,13 @@ impl DiskCursor {
     }
 
     /// Fetches the next page if the buffer is empty. Returns `false` if no replicas remain.
-    async fn fill(&mut self, agents: &AgentClient) -> anyhow::Result<bool> {
+    async fn fill(&mut self, agents: &AgentClient) -> Result<bool, AdminError> {
         self.prefetch(agents, 0).await?;
         Ok(!self.buffered.is_empty())
     }
 
     /// Fetches pages until more than `low` replicas are buffered or none remain.
-    async fn prefetch(&mut self, agents: &AgentClient, low: usize) -> anyhow::Result<()> {
+    async fn prefetch(&mut self, agents: &AgentClient, low: usize) -> Result<(), AdminError> {
         while self.buffered.len() <= low && self.has_more {
             let page = fetch_page(agents, &self.target.endpoint, self.through).await?;
             self.through = page.through;
@@ -174,11 +179,11 @@ impl DiskCursor {
 async fn next_repository(
     agents: &AgentClient,
     disks: &mut [DiskCursor],
-) -> anyhow::Result<Option<Vec<DiskReplica>>> {
+) -> Result<Option<Vec<DiskReplica>>, AdminError> {
     if disks.iter().any(|disk| disk.buffered.is_empty() && disk.has_more) {
         // Query the agents concurrently. If several fail, report the first disk's error.
         let reads = disks.iter_mut().map(|disk| disk.prefetch(agents, PREFETCH_THRESHOLD));
-        join_all(reads).await.into_iter().collect::<anyhow::Result<()>>()?;
+        join_all(reads).await.into_iter().collect::<Result<(), _>>()?;
     }
 
     // Every disk is ordered by ID, so all replicas of the lowest ID are at the front of a buffer.
@@ -199,7 +204,7 @@ async fn fetch_page(
     agents: &AgentClient,
     endpoint: &Endpoint,
     after: RepositoryId,
-) -> anyhow::Result<ContentsPage> {
+) -> Result<ContentsPage, AdminError> {
     let query = ContentsQuery { after, limit: PAGE_SIZE };
     let mut retries = 0;
     loop {
@@ -213,13 +218,10 @@ async fn fetch_page(
             }
             Err(error @ (CallError::Unreachable { .. } | CallError::TimedOut { .. })) => {
                 return Err(AdminError::unavailable(error.to_string())
-                    .hint("start its agent, or select the reachable ones with --fileserver")
-                    .into());
+                    .hint("start its agent, or select the reachable ones with --fileserver"));
             }
             Err(error) => {
-                return Err(
-                    anyhow::Error::new(error).context(format!("querying {}", endpoint.name))
-                );
+                return Err(AdminError::failed(format!("querying {}: {error}", endpoint.name)));
             }
         }
     }

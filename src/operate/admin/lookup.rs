@@ -1,12 +1,15 @@
-//! Finds fileservers and repositories by the name or ID that an operator gives.
+//! Finds fileservers, repositories and revisions by the name or ID that an operator gives.
 
 use crate::error::{AdminError, did_you_mean};
 use crate::state::Admin;
 use std::collections::BTreeMap;
 use trued_api_types::DEFAULT_PAGE_SIZE;
-use trued_db::{fileservers, repositories};
+use trued_db::reconcile::revisions;
+use trued_db::storage::repositories;
+use trued_db::topology::fileservers;
 use trued_model::fleet::{Fileserver, Repository};
 use trued_model::id::{FileserverId, RepositoryId};
+use trued_model::revision::Revision;
 
 /// Finds a fileserver by name or ID. Names take precedence because they may consist of digits.
 pub async fn find_fileserver(admin: &Admin, name: &str) -> Result<Fileserver, AdminError> {
@@ -62,8 +65,8 @@ pub async fn find_repository(admin: &Admin, name: &str) -> Result<Repository, Ad
     let problem = AdminError::not_found(format!("repository {name:?} not found"));
     if admin.definitions.current().goals.contains_key(name) {
         return Err(problem.hint(format!(
-            "{name} is a goal: `trued goal show {name}` shows its state, `trued goal run {name}` \
-             lists its violations"
+            "{name} is a goal: `trued goal show {name}` shows its state, \
+             `trued goal evaluate --dry-run {name}` lists its violations"
         )));
     }
 
@@ -110,4 +113,11 @@ pub(crate) async fn removed_repository(
     let page =
         repositories::removed_page(&admin.db, RepositoryId(id.0.saturating_sub(1)), 1).await?;
     Ok(page.into_iter().find(|repository| repository.id == id))
+}
+
+pub(crate) async fn find_revision(admin: &Admin, number: i64) -> Result<Revision, AdminError> {
+    revisions::get(&admin.db, number).await?.ok_or_else(|| {
+        AdminError::not_found(format!("revision {number} not found"))
+            .hint("list revisions with `trued policy revisions`")
+    })
 }

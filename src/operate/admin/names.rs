@@ -3,7 +3,8 @@
 use crate::error::AdminError;
 use crate::state::Admin;
 use std::collections::{BTreeMap, BTreeSet};
-use trued_db::{fileservers, repositories};
+use trued_db::storage::repositories;
+use trued_db::topology::fileservers;
 use trued_model::finding::Subject;
 use trued_model::id::RepositoryId;
 

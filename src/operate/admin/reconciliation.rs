@@ -1,4 +1,4 @@
-//! Goals, their findings, and the attempts and limits of their repairs.
+//! Goals, their findings, and the attempts of their repairs.
 
 pub mod backlog;
 pub mod causes;
@@ -7,8 +7,6 @@ pub mod convergence;
 pub(crate) mod goal_status;
 pub mod goal_tools;
 pub mod goals;
-pub mod limits;
-pub mod loaded_goals;
 pub mod plans;
 pub mod policy;
 pub mod revisions;

@@ -1,22 +1,24 @@
 //! Dependencies shared by all admin operations.
 
-use crate::fleet::drain_history::DrainHistory;
-use crate::monitoring::health_checks::GracePeriods;
-use crate::monitoring::snapshot::StatusSnapshot;
-use crate::reconciliation::plans::ReviewSlots;
+pub mod rankings;
+pub mod review_slots;
+pub mod snapshot;
+
 use crate::storage::Storage;
-use crate::traffic::rankings::RankingCache;
-use ed25519_dalek::SigningKey;
 use futures::future::BoxFuture;
+use rankings::RankingCache;
+use review_slots::ReviewSlots;
+use snapshot::StatusSnapshot;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 use trued_db::Database;
 use trued_goals::session::GoalEvaluator;
 use trued_model::checksum::ChecksumKey;
-use trued_model::placement::Placement;
 use trued_model::simulation::{Scenario, SimulationError, SimulationReport};
-use trued_notify::{Outbox, ReconcileTrigger, TransportStatus};
+use trued_notify::{ReconcileTrigger, SendBuffer, TransportStatus};
 use trued_object_store::lfs::LfsStore;
+use trued_replication::creation::RepositoryCreator;
 use trued_revisions::{ActiveDefinitions, Definitions};
 
 /// Predicts what controllers and workers would do.
@@ -83,8 +85,6 @@ pub struct Admin {
     pub fleet: String,
     /// ID of the controller that serves this API.
     pub component_id: String,
-    /// That controller's key, which signs import grants.
-    pub signing_key: Arc<SigningKey>,
     /// The fleet's checksum key, included in agent credentials.
     pub checksum_key: ChecksumKey,
     /// Base URL of the routers for clone URLs; empty if not configured.
@@ -95,12 +95,10 @@ pub struct Admin {
     pub lfs: Option<LfsStore>,
     /// Maximum disk utilization for placing new replicas, in percent.
     pub max_utilization: i64,
-    /// Chooses the fileservers of a new repository.
-    pub placement: Arc<dyn Placement>,
-    /// Outbox for notifications between processes, if configured.
-    pub outbox: Option<Outbox>,
+    pub creator: Arc<RepositoryCreator>,
+    /// Send buffer for notifications between processes, if configured.
+    pub send_buffer: Option<SendBuffer>,
     pub snapshot: Arc<StatusSnapshot>,
-    pub drain_history: Arc<DrainHistory>,
     pub rankings: Arc<RankingCache>,
     /// Cancelled when the process stops serving.
     pub stopping: CancellationToken,
@@ -113,9 +111,18 @@ impl Admin {
 
     /// Returns the Redis error, if Redis is configured and unreachable.
     pub fn redis_error(&self) -> Option<String> {
-        match self.outbox.as_ref()?.transport_status() {
+        match self.send_buffer.as_ref()?.transport_status() {
             TransportStatus::Down { reason, .. } => Some(reason),
             TransportStatus::Unknown | TransportStatus::Up => None,
         }
     }
+}
+
+/// How long re-replication waits for offline fileservers.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct GracePeriods {
+    /// `fleet.grace`.
+    pub fileserver: Duration,
+    /// `fleet.rack_grace`, which also applies to a zone.
+    pub rack: Duration,
 }

@@ -1,6 +1,5 @@
 //! Git traffic: how it is routed, ranked and announced.
 
-pub mod rankings;
 pub mod routing;
 pub mod top;
 pub mod webhooks;

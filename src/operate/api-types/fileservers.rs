@@ -4,7 +4,6 @@ use crate::operation::operations;
 use crate::{ChangeResponse, FleetMembership, MaintenanceLease};
 use serde::{Deserialize, Serialize};
 use trued_model::fleet::{DiskState, Health, Intent};
-use trued_model::humanize::percent;
 use trued_model::key::PublicKey;
 use trued_model::labels::Labels;
 use trued_model::{ByteSize, Millis, Timestamp};
@@ -178,7 +177,7 @@ pub struct FileserverDetails {
 impl FileserverDetails {
     /// Returns disk utilization in percent.
     pub fn utilization(&self) -> i64 {
-        percent(self.row.disk_used.as_i64(), self.capacity.as_i64())
+        self.row.disk_used.percent_of(self.capacity)
     }
 }
 

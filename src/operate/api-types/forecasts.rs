@@ -10,7 +10,7 @@ use utoipa::ToSchema;
 pub struct GoalForecast {
     /// Goal name.
     pub goal: String,
-    /// Findings closed per hour at the current rate.
+    /// Findings closed per hour at the current rate, minus those opened.
     pub per_hour: i64,
     /// Estimated time remaining; null if there was no recent progress or findings open as fast as
     /// they close.
@@ -26,7 +26,7 @@ pub struct GoalForecast {
 /// Rate and time remaining for the whole backlog.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BacklogForecast {
-    /// Findings closed per hour at the current rate.
+    /// Findings closed per hour at the current rate, minus those opened.
     pub per_hour: i64,
     /// Estimated time remaining; present only if every goal has an estimate.
     pub seconds: Option<i64>,

@@ -3,10 +3,10 @@
 use crate::operation::operations;
 use crate::{GoalSummary, HistoryQuery};
 use serde::{Deserialize, Serialize};
+use trued_db::report::rows::EvaluationRow;
 use trued_model::Timestamp;
 use trued_model::goal_check::{LintWarning, QueryPlan, SuppressedWarning};
 use trued_model::query::{PublishedView, QueryResult};
-use trued_model::report::EvaluationRow;
 use utoipa::ToSchema;
 
 operations! {

@@ -16,6 +16,105 @@ trued_model::keyword_enum!(
     }
 );
 
+trued_model::keyword_enum!(
+    /// The health codes, most urgent first. Each has a page in `docs/runbook/`.
+    ///
+    /// Responses carry codes as text, so that a client can show those of a newer server.
+    HealthCode, "health code" {
+        DatabaseDown = "DATABASE_DOWN",
+        RoutersDown = "ROUTERS_DOWN",
+        NoReplica = "NO_REPLICA",
+        RepositoryUnavailable = "REPOSITORY_UNAVAILABLE",
+        RepositoryReadOnly = "REPOSITORY_READ_ONLY",
+        LastReplica = "LAST_REPLICA",
+        LfsLost = "LFS_LOST",
+        FileserverEmpty = "FILESERVER_EMPTY",
+        ControllerPartitioned = "CONTROLLER_PARTITIONED",
+        DatabaseBehind = "DATABASE_BEHIND",
+        DiskFull = "DISK_FULL",
+        DiskFailing = "DISK_FAILING",
+        FileserverDown = "FILESERVER_DOWN",
+        RepositoryDegraded = "REPOSITORY_DEGRADED",
+        ComponentDown = "COMPONENT_DOWN",
+        LfsStoreDown = "LFS_STORE_DOWN",
+        BackupStoreDown = "BACKUP_STORE_DOWN",
+        RequestsFailing = "REQUESTS_FAILING",
+        Saturated = "SATURATED",
+        UnknownRepository = "UNKNOWN_REPOSITORY",
+        RepositoryStuck = "REPOSITORY_STUCK",
+        RepairFailing = "REPAIR_FAILING",
+        KeysOutdated = "KEYS_OUTDATED",
+        GoalNoData = "GOAL_NO_DATA",
+        GoalStale = "GOAL_STALE",
+        GoalInvalid = "GOAL_INVALID",
+        GoalsPending = "GOALS_PENDING",
+        GoalsUnconfirmed = "GOALS_UNCONFIRMED",
+        HealingPaused = "HEALING_PAUSED",
+        BreakerOpen = "BREAKER_OPEN",
+        BacklogStalled = "BACKLOG_STALLED",
+        DrainStalled = "DRAIN_STALLED",
+        DiskNearlyFull = "DISK_NEARLY_FULL",
+        HeadroomLow = "HEADROOM_LOW",
+        RedisDown = "REDIS_DOWN",
+    }
+);
+
+/// How a health code is treated.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct CodeProperties {
+    /// Whether data is at risk or unavailable. Other codes are warnings.
+    pub is_error: bool,
+    pub can_be_muted: bool,
+}
+
+impl HealthCode {
+    pub fn parse_ignoring_case(name: &str) -> Option<Self> {
+        name.to_ascii_uppercase().parse().ok()
+    }
+
+    pub const fn properties(self) -> CodeProperties {
+        match self {
+            // The database stores the mutes, and the others are at most one failure from data loss.
+            Self::DatabaseDown | Self::NoReplica | Self::LastReplica => {
+                CodeProperties { is_error: true, can_be_muted: false }
+            }
+            // One exception must not hide another.
+            Self::HealingPaused => CodeProperties { is_error: false, can_be_muted: false },
+            Self::RoutersDown
+            | Self::RepositoryUnavailable
+            | Self::RepositoryReadOnly
+            | Self::LfsLost
+            | Self::FileserverEmpty
+            | Self::DiskFull
+            | Self::ControllerPartitioned
+            | Self::DatabaseBehind => CodeProperties { is_error: true, can_be_muted: true },
+            Self::DiskFailing
+            | Self::FileserverDown
+            | Self::RepositoryDegraded
+            | Self::ComponentDown
+            | Self::LfsStoreDown
+            | Self::BackupStoreDown
+            | Self::RequestsFailing
+            | Self::Saturated
+            | Self::UnknownRepository
+            | Self::RepositoryStuck
+            | Self::RepairFailing
+            | Self::KeysOutdated
+            | Self::GoalNoData
+            | Self::GoalStale
+            | Self::GoalInvalid
+            | Self::GoalsPending
+            | Self::GoalsUnconfirmed
+            | Self::BreakerOpen
+            | Self::BacklogStalled
+            | Self::DrainStalled
+            | Self::DiskNearlyFull
+            | Self::HeadroomLow
+            | Self::RedisDown => CodeProperties { is_error: false, can_be_muted: true },
+        }
+    }
+}
+
 /// Overall health of the fleet.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct HealthReport {
@@ -25,15 +124,21 @@ pub struct HealthReport {
     pub codes: Vec<String>,
     /// The raised codes with messages and hints.
     #[serde(default)]
-    pub details: Vec<HealthCode>,
+    pub details: Vec<RaisedCode>,
     /// Muted codes and unmet-goal warnings. These are omitted from `codes` and `details`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub muted: Vec<MutedCode>,
 }
 
+impl HealthReport {
+    pub fn raises(&self, code: HealthCode) -> bool {
+        self.codes.iter().any(|raised| raised == code.as_str())
+    }
+}
+
 /// A raised health code.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct HealthCode {
+pub struct RaisedCode {
     /// The code. `docs/runbook/` has a page of the same name.
     pub code: String,
     /// Whether the code makes the level `HEALTH_ERR`.

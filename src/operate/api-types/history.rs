@@ -3,9 +3,9 @@
 use crate::operation::operations;
 use crate::{HistoryQuery, RefChange};
 use serde::{Deserialize, Serialize};
+use trued_db::report::rows::{AttemptRow, PushState};
 use trued_model::Timestamp;
 use trued_model::id::RepositoryId;
-use trued_model::report::{AttemptRow, PushState};
 use utoipa::ToSchema;
 
 operations! {

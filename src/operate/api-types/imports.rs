@@ -3,35 +3,24 @@
 use crate::operation::operations;
 use crate::{ChangeResponse, RepositoryDetails};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use trued_model::ByteSize;
 use trued_model::fleet::ObjectFormat;
-use trued_model::grant::{Endpoint, SignedReceipt};
-use trued_model::id::RepositoryId;
-use trued_model::key::PublicKey;
-use trued_model::labels::Labels;
 use utoipa::ToSchema;
 
 operations! {
     enum ImportOperation;
 
-    PlanImport {
-        id: "imports_plan",
-        summary: "Plan an import and get its grants",
+    /// The body is HEAD and the refs, followed by a pack if they reach any objects. Repeat the
+    /// request to resume it.
+    ImportRepository(name: String) {
+        id: "imports_import",
+        summary: "Create a repository from a ref list and a pack",
         method: Post,
-        path: "/imports",
+        path: "/repositories/{name}/import",
         role: Operator,
-        request: Json<PlanImportRequest>,
-        response: ImportPlan,
-    }
-
-    FinishImport(id: i64) {
-        id: "imports_finish",
-        summary: "Finish an import once a quorum of replicas exists",
-        method: Post,
-        path: "/imports/{id}/finish",
-        role: Operator,
-        request: Json<FinishImportRequest>,
-        response: RepositoryDetails,
+        request: Upload<ImportQuery>,
+        response: ImportResult,
     }
 
     AbandonImport(id: i64) {
@@ -64,70 +53,53 @@ operations! {
     }
 }
 
-/// Request to plan an import.
+/// Query parameters that describe a new repository.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub struct PlanImportRequest {
-    /// Repository name.
-    pub name: String,
-    /// Git object format.
+pub struct ImportQuery {
+    /// Git object format of the ref list and the pack.
     pub object_format: ObjectFormat,
-    /// Replication factor. Defaults to the fleet's default replication factor.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub replication_factor: Option<u32>,
+    /// Length in bytes of the ref list at the start of the body.
+    pub refs: usize,
     /// Estimated size of one replica.
+    #[serde(default)]
     pub bytes: ByteSize,
-    /// Labels that the repository starts with. Placement rules see them.
-    #[serde(default, skip_serializing_if = "Labels::is_empty")]
-    pub labels: Labels,
-    /// The key that the uploading client presents to agents. The grants are valid only with it.
-    pub client_key: PublicKey,
-    /// Fileservers that ran out of space during the upload and must be replaced.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub full: Vec<String>,
-    /// Whether the content comes from a backup, which no storage limit refuses.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub is_restore: bool,
-    /// Validate the request without changing anything.
+    /// Replication factor. Defaults to the fleet's default replication factor.
+    pub replication_factor: Option<u32>,
+    /// Labels that the repository starts with, as `KEY=VALUE,KEY=VALUE`. Placement rules see them.
+    pub labels: Option<String>,
+    /// Exempts the content from storage limits, as for a restore. The audit log records it.
+    #[serde(default)]
+    pub ignore_storage_limit: bool,
+    /// The `avoid` of the `replanned` error that this request follows.
+    pub avoid: Option<String>,
+    /// Reason for the audit log.
+    pub reason: Option<String>,
+    /// Validate the query and choose fileservers, without using the body or changing anything.
     #[serde(default)]
     pub dry_run: bool,
 }
 
-/// Placement and grants for an import.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct ImportPlan {
-    /// ID that the repository will have; 0 in a dry run.
-    pub id: RepositoryId,
-    /// Repository name.
-    pub name: String,
+/// The result of an import.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+pub struct ImportResult {
     /// Replication factor.
     pub replication_factor: u32,
-    /// Minimum number of replicas needed to create the repository.
-    pub quorum: u32,
-    /// Upload targets, each with its grant.
-    pub replicas: Vec<ImportTarget>,
+    /// The fileservers that placement chose first. Fewer than the factor if no others are eligible.
+    pub planned: Vec<ImportTarget>,
+    /// Why each fileserver, by name, failed to create its replica.
+    pub failures: BTreeMap<String, String>,
+    /// The new repository. Absent after a dry run.
+    pub repository: Option<RepositoryDetails>,
 }
 
-/// One upload target of an import.
+/// A fileserver that was chosen for an import.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ImportTarget {
-    /// The destination fileserver.
-    pub to: Endpoint,
+    /// Fileserver name.
+    pub fileserver: String,
     /// The fileserver's rack.
     pub rack: String,
-    /// Grant header value to send to the agent.
-    pub grant: String,
-}
-
-/// Request to finish an import.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-pub struct FinishImportRequest {
-    /// Receipts signed by the agents.
-    pub receipts: Vec<SignedReceipt>,
-    /// Reason for the audit log.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub reason: Option<String>,
 }
 
 /// Query parameters that describe the request body.
@@ -138,9 +110,6 @@ pub struct PopulateQuery {
     pub object_format: ObjectFormat,
     /// Length in bytes of the ref list at the start of the body. A pack follows it.
     pub refs: usize,
-    /// Whether the content comes from a backup, which no storage limit refuses.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub is_restore: bool,
     /// Reason for the audit log.
     pub reason: Option<String>,
 }

@@ -1,9 +1,4 @@
-//! Names under which health codes and unmet-goal warnings are muted.
-
-/// Codes that cannot be muted: the database that stores the mutes is down, a repository has at most
-/// one healthy replica, or another exception holds back healing.
-pub const UNMUTABLE_CODES: &[&str] =
-    &["DATABASE_DOWN", "NO_REPLICA", "LAST_REPLICA", "HEALING_PAUSED"];
+//! Names under which unmet-goal warnings are muted.
 
 /// Pseudo-code for muting an unmet goal's warning, written `GOAL_UNMET:<goal>`. It is never raised.
 pub const UNMET: &str = "GOAL_UNMET";

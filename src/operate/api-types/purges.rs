@@ -3,8 +3,8 @@
 use crate::ChangeResponse;
 use crate::operation::operations;
 use serde::{Deserialize, Serialize};
+use trued_db::report::rows::PendingPruneState;
 use trued_model::Timestamp;
-use trued_model::report::PendingPruneState;
 use utoipa::ToSchema;
 
 operations! {

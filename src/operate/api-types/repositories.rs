@@ -5,10 +5,10 @@ use crate::{
     BackupStatus, ChangeResponse, ForkParent, MirrorDetails, PageQuery, QuarantinedReplicaDetails,
 };
 use serde::{Deserialize, Serialize};
+use trued_db::report::rows::LaggingReplicaRow;
 use trued_model::fleet::{Availability, ObjectFormat, ReplicaState};
 use trued_model::id::RepositoryId;
 use trued_model::labels::Labels;
-use trued_model::report::LaggingReplicaRow;
 use trued_model::{ByteSize, Timestamp};
 use utoipa::ToSchema;
 

@@ -6,9 +6,9 @@ use crate::{
     HealthReport, RoleCount, TrafficSummary,
 };
 use serde::{Deserialize, Serialize};
+use trued_db::report::rows::RepositoryCounts;
 use trued_model::exception::Exception;
 use trued_model::goal::{GoalState, Severity};
-use trued_model::report::RepositoryCounts;
 use trued_model::{Millis, Timestamp};
 use utoipa::ToSchema;
 

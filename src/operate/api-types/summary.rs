@@ -51,7 +51,7 @@ pub struct CapacitySummary {
 impl CapacitySummary {
     /// Returns the fleet's utilization in percent.
     pub fn utilization(&self) -> i64 {
-        percent(self.used.as_i64(), self.total.as_i64())
+        self.used.percent_of(self.total)
     }
 }
 

@@ -2,7 +2,7 @@
 
 use crate::operation::operations;
 use serde::{Deserialize, Serialize};
-use trued_model::report::{TrafficEntry, TrafficGroup, TrafficSort};
+use trued_db::report::rows::{TrafficEntry, TrafficGroup, TrafficSort};
 use trued_model::traffic::TrafficTotals;
 use trued_model::{Millis, Timestamp};
 use utoipa::ToSchema;

@@ -10,7 +10,7 @@ operations! {
 
     UnsubscribeWebhook {
         id: "webhooks_unsubscribe",
-        summary: "Discard push events",
+        summary: "Discard events",
         method: Post,
         path: "/webhooks/unsubscribe",
         role: Admin,
@@ -19,7 +19,7 @@ operations! {
     }
 }
 
-/// Request to stop recording push events for a webhook and to delete its undelivered ones.
+/// Request to stop recording events for a webhook and to delete its undelivered ones.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct UnsubscribeWebhookRequest {

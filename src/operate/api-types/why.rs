@@ -3,9 +3,9 @@
 use crate::operation::operations;
 use crate::{DrainDetails, FileserverDetails, GoalPause, RepositoryDetails};
 use serde::{Deserialize, Serialize};
+use trued_db::report::rows::{AttemptRow, BacklogRow, ClosedFindingRow, InventoryDriftRow};
 use trued_model::Timestamp;
 use trued_model::goal::GoalState;
-use trued_model::report::{AttemptRow, BacklogRow, ClosedFindingRow, InventoryDriftRow};
 use utoipa::ToSchema;
 
 operations! {

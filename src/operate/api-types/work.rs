@@ -3,7 +3,7 @@
 use crate::ChangeResponse;
 use crate::operation::operations;
 use serde::{Deserialize, Serialize};
-use trued_model::report::{AttemptRow, BacklogRow, ClosedFindingRow, LiveAttemptRow};
+use trued_db::report::rows::{AttemptRow, BacklogRow, ClosedFindingRow, LiveAttemptRow};
 use trued_model::{Millis, Timestamp};
 use utoipa::ToSchema;
 
@@ -77,16 +77,6 @@ operations! {
         role: Viewer,
         request: Query<AttemptQuery>,
         response: AttemptList,
-    }
-
-    CancelAttempt(id: i64) {
-        id: "work_cancel_attempt",
-        summary: "Cancel an attempt",
-        method: Post,
-        path: "/attempts/{id}/cancel",
-        role: Operator,
-        request: Json<CancelAttemptRequest>,
-        response: ChangeResponse,
     }
 
     ListRepairs {
@@ -177,17 +167,6 @@ pub struct AttemptList {
     pub attempts: Vec<LiveAttemptRow>,
     /// Whether more attempts follow this page.
     pub more: bool,
-}
-
-/// Request to cancel an attempt.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-pub struct CancelAttemptRequest {
-    /// Reason for the audit log.
-    pub reason: String,
-    /// Validate the request without changing anything.
-    #[serde(default)]
-    pub dry_run: bool,
 }
 
 trued_model::keyword_enum!(

@@ -36,11 +36,11 @@ use session::{LoginFailed, session_cookie};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
-use trued_admin::access::secret;
 use trued_admin::error::check_role;
-use trued_db::tokens;
+use trued_db::access::{sessions, tokens};
 use trued_model::client::Client;
 use trued_model::operator::{Operator, OperatorRole};
+use trued_model::token::TokenKind;
 use trued_runtime::body::{BodyDeadline, drain, into_stream, with_recheck};
 use trued_runtime::listener::ClientAddress;
 use trued_runtime::memory::Account;
@@ -233,8 +233,9 @@ async fn identify(
         {
             return Ok(Some((operator, AuthMethod::SignedToken)));
         }
-        let identity = match bearer_token(authorization).and_then(secret::hash) {
-            Some(hash) => tokens::authenticate(&api.admin.db, &hash).await?,
+        let identity = match bearer_token(authorization).and_then(|text| TokenKind::Api.hash(text))
+        {
+            Some(hash) => tokens::authenticate_operator(&api.admin.db, &hash).await?,
             None => None,
         };
         let invalid_token = || ApiError::unauthorized("the token is invalid, expired or revoked");
@@ -244,8 +245,8 @@ async fn identify(
     // Browsers send a host's cookies to all its ports. An unknown cookie may belong to another
     // fleet, so it is not an error.
     if let Some(cookie) = session_cookie(headers)
-        && let Some(hash) = secret::hash(cookie)
-        && let Some(identity) = tokens::authenticate_session(&api.admin.db, &hash).await?
+        && let Some(hash) = TokenKind::Api.hash(cookie)
+        && let Some(identity) = sessions::authenticate(&api.admin.db, &hash).await?
     {
         return Ok(Some((identity, AuthMethod::Cookie(cookie.to_owned()))));
     }

@@ -1,13 +1,11 @@
 //! Names the function of [`trued_admin`] that handles each operation.
 
 use super::endpoint::Endpoint;
-use trued_admin::access::{branch_rules, components, git_tokens, join, ssh_keys, tokens};
-use trued_admin::audit_log;
+use trued_admin::access::{branch_rules, components, ssh_keys, tokens};
 use trued_admin::content::{
     adopt, backups, compare, forks, imports, lfs, mirrors, populate, purges, push_log, refs,
     removals, repositories,
 };
-use trued_admin::exceptions;
 use trued_admin::fleet::{drains, fileservers, labels, maintenance_leases};
 use trued_admin::monitoring::status;
 use trued_admin::reconciliation::{
@@ -15,6 +13,7 @@ use trued_admin::reconciliation::{
     work,
 };
 use trued_admin::traffic::{routing, top, webhooks};
+use trued_admin::{audit_log, exceptions, inventory};
 
 /// Expands to an exhaustive `match` on each area's enum, so the compiler reports an operation that
 /// is missing here.
@@ -76,11 +75,6 @@ pub(crate) fn endpoints() -> Vec<Endpoint> {
             ForkRepository => forks::create,
             ListForks => forks::list,
         }
-        GitTokenOperation {
-            ListGitTokens => git_tokens::list,
-            CreateGitToken => git_tokens::create,
-            RevokeGitToken => git_tokens::revoke,
-        }
         GoalOperation {
             ListGoals => goals::list,
             GetGoal => goals::show,
@@ -98,16 +92,13 @@ pub(crate) fn endpoints() -> Vec<Endpoint> {
             UndoPushes => push_log::undo::many,
         }
         ImportOperation {
-            PlanImport => imports::plan,
-            FinishImport => imports::finish,
+            ImportRepository => imports::import,
             AbandonImport => imports::abandon,
             PopulateRepository => populate::populate,
             CompareRefs => compare::compare,
         }
-        JoinTokenOperation {
-            ListJoinTokens => join::list_tokens,
-            CreateJoinToken => join::create_token,
-            RevokeJoinToken => join::revoke_token,
+        InventoryOperation {
+            VerifyInventory => inventory::verify::online,
         }
         LabelOperation {
             LabelFileservers => labels::change_fileservers,
@@ -195,7 +186,6 @@ pub(crate) fn endpoints() -> Vec<Endpoint> {
             CancelFindings => work::cancel,
             BumpFindings => work::bump,
             ListAttempts => work::attempts,
-            CancelAttempt => work::cancel_attempt,
             ListRepairs => work::repairs,
             GetRepair => work::repair,
             ApproveBreakers => circuit_breakers::approve,

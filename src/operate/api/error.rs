@@ -27,7 +27,8 @@ pub struct ApiError {
 
 impl ApiError {
     fn new(status: StatusCode, code: &str, message: impl Into<String>) -> Self {
-        let body = ErrorBody { code: code.to_owned(), message: message.into(), hint: None };
+        let body =
+            ErrorBody { code: code.to_owned(), message: message.into(), hint: None, avoid: None };
         Self { status, body, connection_lost: false }
     }
 
@@ -75,17 +76,20 @@ impl ApiError {
 
 impl From<AdminError> for ApiError {
     fn from(error: AdminError) -> Self {
-        let AdminError { kind, message, hint, connection_lost } = error;
+        let AdminError { kind, message, hint, avoid, connection_lost } = error;
         let (status, code) = match kind {
             ErrorKind::BadRequest => (StatusCode::BAD_REQUEST, "bad-request"),
             ErrorKind::Forbidden => (StatusCode::FORBIDDEN, "forbidden"),
+            ErrorKind::NeedsAdmin => (StatusCode::FORBIDDEN, "needs-admin"),
             ErrorKind::NotFound => (StatusCode::NOT_FOUND, "not-found"),
             ErrorKind::Refused => (StatusCode::CONFLICT, "refused"),
+            ErrorKind::Replanned => (StatusCode::CONFLICT, "replanned"),
             ErrorKind::Unsafe => (StatusCode::CONFLICT, "unsafe"),
             ErrorKind::Failed => (StatusCode::INTERNAL_SERVER_ERROR, "failed"),
             ErrorKind::Unavailable => (StatusCode::SERVICE_UNAVAILABLE, "unavailable"),
         };
-        Self { status, body: ErrorBody { code: code.to_owned(), message, hint }, connection_lost }
+        let body = ErrorBody { code: code.to_owned(), message, hint, avoid };
+        Self { status, body, connection_lost }
     }
 }
 

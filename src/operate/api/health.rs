@@ -7,7 +7,7 @@ use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use std::fmt::Write as _;
 use trued_api_types::{FleetStatus, HealthLevel};
-use trued_db::SchemaState;
+use trued_db::engine::schema::SchemaState;
 use trued_runtime::telemetry::metrics::classic;
 
 /// Liveness probe. Always succeeds.

@@ -27,7 +27,7 @@ use axum::middleware::{from_fn, from_fn_with_state, map_response};
 use axum::routing::{get, post};
 use trued_api_types::operation::BASE_PATH;
 
-/// Maximum request body size in bytes. Fits a goal file or the receipts of a few hundred agents.
+/// Maximum request body size in bytes. Fits a goal file.
 const MAX_BODY_BYTES: usize = 1 << 20;
 
 /// Builds the router with all routes and middleware.

@@ -104,10 +104,12 @@ mod tests {
     async fn reports_port_in_use() {
         let taken = bind_anywhere("127.0.0.1:0".parse().unwrap(), "--listen").await.unwrap();
         let address = taken.local_addr().unwrap();
-        let error = bind_anywhere(address, "router.metrics_listen").await.unwrap_err();
+        let error = bind_anywhere(address, "telemetry.metrics_listen").await.unwrap_err();
         assert_eq!(
             error.to_string(),
-            format!("{address} is already in use; set another address with router.metrics_listen")
+            format!(
+                "{address} is already in use; set another address with telemetry.metrics_listen"
+            )
         );
     }
 }

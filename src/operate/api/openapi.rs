@@ -19,7 +19,7 @@ static DOCUMENT: LazyLock<String> = LazyLock::new(|| document(&dispatch::endpoin
 const ERROR_RESPONSES: [(&str, &str); 7] = [
     ("400", "Invalid request: `bad-request`"),
     ("401", "Authentication required: `unauthorized`"),
-    ("403", "Permission denied: `forbidden`"),
+    ("403", "Permission denied: `forbidden` or `needs-admin`"),
     ("404", "Resource not found: `not-found`"),
     (
         "409",

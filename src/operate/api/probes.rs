@@ -11,7 +11,7 @@ use std::sync::Arc;
 use tokio::net::TcpListener;
 use trued_admin::monitoring::metrics::DependencyMetrics;
 use trued_db::Database;
-use trued_notify::{Outbox, TransportStatus};
+use trued_notify::{SendBuffer, TransportStatus};
 use trued_runtime::listener::{self, ListenerSettings, Transport};
 use trued_runtime::shutdown::Shutdown;
 use trued_runtime::telemetry::metrics::Registry;
@@ -28,8 +28,8 @@ pub trait Probe: Send + Sync + 'static {
 /// The [`Probe`] of a worker or router, which is ready if the database is usable.
 pub struct ProbeState {
     pub db: Database,
-    /// Notification outbox, if configured.
-    pub outbox: Option<Outbox>,
+    /// Notification send buffer, if configured.
+    pub send_buffer: Option<SendBuffer>,
     pub registry: Registry,
     /// Must be registered in `registry`. Each scrape updates it.
     pub dependencies: DependencyMetrics,
@@ -54,8 +54,8 @@ impl Probe for ProbeState {
         let db_health = self.db.health();
         self.dependencies
             .set_database_status(db_health.problem().is_none(), self.db.backpressure().latency);
-        if let Some(outbox) = &self.outbox {
-            let is_down = matches!(outbox.transport_status(), TransportStatus::Down { .. });
+        if let Some(send_buffer) = &self.send_buffer {
+            let is_down = matches!(send_buffer.transport_status(), TransportStatus::Down { .. });
             self.dependencies.set_redis_up(!is_down);
         }
         self.registry.text()

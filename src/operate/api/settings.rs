@@ -31,12 +31,6 @@ settings_section! {
         #[format(TrustedProxies::format())]
         trusted_proxies: TrustedProxies = TrustedProxies::default(),
 
-        /// Additional address for a controller's `/livez`, `/readyz` and `/metrics` endpoints,
-        /// which use plain HTTP without authentication there. If empty, they are served only on
-        /// `http.listen`.
-        #[format(optional(address()))]
-        metrics_listen: Option<SocketAddr> = None,
-
         /// Access for local API requests without a token. `admin` grants the admin role, since
         /// local users can also read the database. `token` requires a token. Use it if other users
         /// can log in to this host or a local proxy forwards remote requests.

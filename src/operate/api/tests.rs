@@ -13,15 +13,19 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use tower::ServiceExt as _;
 use trued_admin::Admin;
-use trued_admin::monitoring::health_checks::GracePeriods;
-use trued_api_types::{FinishImportRequest, ImportPlan};
+use trued_admin::state::GracePeriods;
+use trued_api_types::ImportResult;
+use trued_db::access::component_status::heartbeats;
+use trued_db::access::components;
 use trued_db::scratch::ScratchDatabase;
-use trued_db::{components, fileservers};
+use trued_db::storage::repositories::{self, Import};
+use trued_db::topology::fileservers;
+use trued_db::topology::fleet::FleetIdentity;
 use trued_goals::Goal;
 use trued_goals::session::GoalEvaluator;
 use trued_model::checksum::{Checksum, ChecksumKey};
-use trued_model::fleet::Health;
-use trued_model::grant::{Grant, Receipt, Role};
+use trued_model::fleet::{Health, ObjectFormat};
+use trued_model::grant::Role;
 use trued_model::key::PublicKey;
 use trued_model::wire::AgentStatus;
 use trued_model::{ByteSize, Millis, Timestamp};
@@ -53,11 +57,9 @@ mod strict_rules;
 mod top;
 mod work;
 
-/// The number of the key that signs import grants.
-const CONTROLLER_KEY: u8 = 201;
 const FLEET: &str = "fleet";
-/// The key of the client that uploads imports.
-const CLIENT_KEY: PublicKey = PublicKey([200; 32]);
+const EMPTY_LISTING: &str = "HEAD ref:refs/heads/main
+";
 
 struct ApiFixture {
     scratch: ScratchDatabase,
@@ -65,10 +67,13 @@ struct ApiFixture {
 }
 
 async fn fixture() -> ApiFixture {
-    fixture_on(ScratchDatabase::sqlite().await.unwrap())
+    fixture_on(ScratchDatabase::sqlite().await.unwrap()).await
 }
 
-fn fixture_on(scratch: ScratchDatabase) -> ApiFixture {
+async fn fixture_on(scratch: ScratchDatabase) -> ApiFixture {
+    let checksum_key = ChecksumKey { id: 1, secret: [1; 32] };
+    let identity = FleetIdentity { fleet_id: FLEET.into(), checksum_key };
+    trued_db::topology::fleet::ensure(scratch.database(), &identity).await.unwrap();
     let api = ApiState {
         admin: Admin {
             db: scratch.database().clone(),
@@ -83,16 +88,17 @@ fn fixture_on(scratch: ScratchDatabase) -> ApiFixture {
             storage: Arc::new(AcceptingStorage),
             fleet: FLEET.into(),
             component_id: "c-1".into(),
-            signing_key: Arc::new(key(CONTROLLER_KEY)),
-            checksum_key: ChecksumKey { id: 1, secret: [1; 32] },
+            checksum_key: identity.checksum_key,
             clone_base: "http://git.example".into(),
             ssh_base: "ssh://git@git.example".into(),
             lfs: None,
             max_utilization: 90,
-            placement: Arc::new(WeightedPlacement { max_utilization: 90 }),
-            outbox: None,
+            creator: doubles::creator(
+                scratch.database().clone(),
+                Arc::new(WeightedPlacement { max_utilization: 90 }),
+            ),
+            send_buffer: None,
             snapshot: Arc::default(),
-            drain_history: Arc::default(),
             rankings: Arc::default(),
             stopping: tokio_util::sync::CancellationToken::new(),
         },
@@ -175,7 +181,7 @@ impl ApiFixture {
 
     /// Applies a change on top of the revision in force.
     async fn change_policy(&self, source: Value, confirm: Option<u64>) -> (StatusCode, Value) {
-        let base = trued_db::revisions::latest_number(&self.api.admin.db).await.unwrap();
+        let base = trued_db::reconcile::revisions::latest_number(&self.api.admin.db).await.unwrap();
         let request = json!({ "source": source, "base": base, "confirm": confirm, "reason": "x" });
         self.send("POST", "/api/v1/revisions", Some(request)).await
     }
@@ -246,28 +252,52 @@ impl ApiFixture {
                 .body(Body::from(body.to_string())),
             None => request.body(Body::empty()),
         };
-        let response = router(self.api.clone()).oneshot(request.unwrap()).await.unwrap();
+        self.respond(request.unwrap()).await
+    }
+
+    async fn respond(&self, request: Request<Body>) -> (StatusCode, Value) {
+        let response = router(self.api.clone()).oneshot(request).await.unwrap();
         let status = response.status();
         let bytes = to_bytes(response.into_body(), 1 << 20).await.unwrap();
         let text = String::from_utf8(bytes.to_vec()).unwrap();
         (status, serde_json::from_str(&text).unwrap_or(Value::String(text)))
     }
 
-    async fn plan(&self, name: &str) -> ImportPlan {
-        let payload = json!({
-            "name": name, "object_format": "sha1", "replication_factor": 3,
-            "bytes": 10, "client_key": CLIENT_KEY,
-        });
-        let (status, plan) = self.send("POST", "/api/v1/imports", Some(payload)).await;
+    /// Requests an import without refs. `options` are further query parameters.
+    async fn import(&self, name: &str, options: &str, pack: &str) -> (StatusCode, Value) {
+        let name = name.replace('/', "%2F");
+        let query = format!("object_format=sha1&refs={}&{options}", EMPTY_LISTING.len());
+        let request = Request::post(format!("/api/v1/repositories/{name}/import?{query}"))
+            .extension(loopback_peer())
+            .header("content-type", "application/octet-stream")
+            .body(Body::from(format!("{EMPTY_LISTING}{pack}")));
+        self.respond(request.unwrap()).await
+    }
+
+    async fn preview_import(&self, name: &str) -> ImportResult {
+        let (status, plan) = self.import(name, "replication_factor=3&dry_run=true", "").await;
         assert_eq!(status, StatusCode::OK, "{plan}");
-        let plan: ImportPlan = serde_json::from_value(plan).unwrap();
-        for target in &plan.replicas {
-            let grant = Grant::verify(&target.grant, |_| vec![public_key(CONTROLLER_KEY)]).unwrap();
-            assert_eq!(grant.holder, Some(CLIENT_KEY));
-            assert_eq!(grant.repository, Some(plan.id));
-            assert_eq!(grant.destination, target.to);
-        }
-        plan
+        serde_json::from_value(plan).unwrap()
+    }
+
+    /// Records an unfinished import on `fs-1`, `fs-2` and `fs-3`.
+    async fn begin_import(&self, name: &str) -> Import {
+        let db = &self.api.admin.db;
+        let all = fileservers::all(db).await.unwrap();
+        let on: Vec<_> = all.iter().take(3).map(|fileserver| fileserver.id).collect();
+        let size = ByteSize::new(10);
+        repositories::plan_import(db, name, ObjectFormat::Sha1, 3, size, &on).await.unwrap()
+    }
+
+    /// Records a repository that has the first `replicas` of its three.
+    async fn add_repository(&self, name: &str, replicas: usize) -> Import {
+        let import = self.begin_import(name).await;
+        let on = import.fileservers.iter().take(replicas);
+        let sizes: Vec<_> = on.map(|id| (*id, import.bytes)).collect();
+        let checksum = Checksum { key: 1, sum: [7; 32] };
+        let db = &self.api.admin.db;
+        repositories::finish_import(db, import.id, &checksum, &sizes).await.unwrap();
+        import
     }
 
     /// Asserts that the evaluation of exactly these goals was requested since the last call.
@@ -280,23 +310,6 @@ impl ApiFixture {
             self.api.admin.trigger.next_evaluation_request().now_or_never(),
             expected.next_evaluation_request().now_or_never()
         );
-    }
-
-    fn receipts(plan: &ImportPlan, sums: &[u8]) -> Value {
-        let signed = plan.replicas.iter().zip(sums).map(|(target, sum)| {
-            let number: u8 = target.to.name.trim_start_matches("fs-").parse().unwrap();
-            let receipt = Receipt {
-                fleet: FLEET.into(),
-                fileserver: target.to.name.clone(),
-                repository: plan.id,
-                checksum: Checksum { key: 1, sum: [*sum; 32] },
-                bytes: ByteSize::new(10),
-                at: Timestamp::from_millis(1),
-            };
-            receipt.sign(&key(number))
-        });
-        serde_json::to_value(FinishImportRequest { receipts: signed.collect(), reason: None })
-            .unwrap()
     }
 }
 
@@ -326,8 +339,6 @@ fn status(name: &str, number: u8) -> AgentStatus {
         public_key: public_key(number),
         locks_removed: 0,
         bytes_per_second: 0,
-        highest_repair_epoch: 0,
-        highest_push_epoch: 0,
         highest_repository: trued_model::id::RepositoryId(0),
         saturation: None,
         traffic: trued_model::traffic::TrafficStatus::default(),
@@ -335,42 +346,14 @@ fn status(name: &str, number: u8) -> AgentStatus {
     }
 }
 
-/// Ignores the grants, whose expiry depends on the time of the request.
-#[track_caller]
-fn assert_same_plan(found: &ImportPlan, expected: &ImportPlan, occasion: &str) {
-    let without_grants = |plan: &ImportPlan| {
-        let mut plan = plan.clone();
-        for target in &mut plan.replicas {
-            target.grant.clear();
-        }
-        plan
-    };
-    assert_eq!(without_grants(found), without_grants(expected), "{occasion} changed the plan");
-}
-
 #[tokio::test]
-async fn import_uses_distinct_racks_and_needs_quorum() {
+async fn lists_under_replicated_repositories() {
     let fixture = fixture().await;
     fixture.add_fileservers(4).await;
-    let plan = fixture.plan("group/repo").await;
-    let mut racks: Vec<_> = plan.replicas.iter().map(|target| target.rack.clone()).collect();
-    racks.sort();
-    racks.dedup();
-    assert_eq!(racks.len(), 3);
-    assert_eq!(plan.quorum, 2);
-    assert_same_plan(&fixture.plan("group/repo").await, &plan, "planning again");
-    let finish = format!("/api/v1/imports/{}/finish", plan.id);
-    let (status, response) =
-        fixture.send("POST", &finish, Some(ApiFixture::receipts(&plan, &[7, 8, 9]))).await;
-    assert_eq!(status, StatusCode::CONFLICT);
-    assert_eq!(response["code"].as_str(), Some("refused"));
-    let (status, details) =
-        fixture.send("POST", &finish, Some(ApiFixture::receipts(&plan, &[7, 7]))).await;
-    assert_eq!(status, StatusCode::OK, "{details}");
+    fixture.add_repository("group/repo", 2).await;
     let (_, again) = fixture.send("GET", "/api/v1/repositories/group%2Frepo", None).await;
     assert_eq!(again["voter_count"], json!(3));
     assert_eq!(again["replicas"].as_array().unwrap().len(), 2);
-    assert_eq!(again, details);
     let (_, list) = fixture.send("GET", "/api/v1/repositories", None).await;
     let row = &list["repositories"][0];
     assert_eq!(row["healthy"], json!(2));
@@ -385,40 +368,11 @@ async fn import_uses_distinct_racks_and_needs_quorum() {
 }
 
 #[tokio::test]
-async fn rejects_forged_receipt() {
-    let fixture = fixture().await;
-    fixture.add_fileservers(3).await;
-    let plan = fixture.plan("repo").await;
-    let forged = Receipt {
-        fleet: FLEET.into(),
-        fileserver: plan.replicas[0].to.name.clone(),
-        repository: plan.id,
-        checksum: Checksum { key: 1, sum: [7; 32] },
-        bytes: ByteSize::new(10),
-        at: Timestamp::from_millis(1),
-    };
-    let body = json!({ "receipts": [forged.sign(&key(99))] });
-    let (status, response) =
-        fixture.send("POST", &format!("/api/v1/imports/{}/finish", plan.id), Some(body)).await;
-    assert_eq!(status, StatusCode::CONFLICT);
-    assert!(
-        response["message"]
-            .as_str()
-            .unwrap()
-            .contains("signature does not match the named component"),
-        "{response}"
-    );
-    fixture.scratch.close().await;
-}
-
-#[tokio::test]
 async fn responses_have_exactly_the_documented_fields() {
     let fixture = fixture().await;
     fixture.add_fileservers(3).await;
-    let plan = fixture.plan("repo").await;
-    let finish = format!("/api/v1/imports/{}/finish", plan.id);
-    let (_, details) =
-        fixture.send("POST", &finish, Some(ApiFixture::receipts(&plan, &[7, 7, 7]))).await;
+    fixture.add_repository("repo", 3).await;
+    let (_, details) = fixture.send("GET", "/api/v1/repositories/repo", None).await;
     let keys =
         |value: &Value| value.as_object().unwrap().keys().cloned().collect::<Vec<_>>().join(" ");
     assert_eq!(
@@ -470,9 +424,7 @@ async fn intent_change_is_idempotent_and_honours_dry_run() {
 async fn evacuation_checks_feasibility_first() {
     let fixture = fixture().await;
     fixture.add_fileservers(3).await;
-    let plan = fixture.plan("a/b").await;
-    let path = format!("/api/v1/imports/{}/finish", plan.id);
-    fixture.send("POST", &path, Some(ApiFixture::receipts(&plan, &[1, 1, 1]))).await;
+    fixture.add_repository("a/b", 3).await;
     let evacuate =
         |dry_run| Some(json!({ "fileservers": ["fs-1"], "reason": "old", "dry_run": dry_run }));
     let (status, rejected) = fixture.send("POST", "/api/v1/drains", evacuate(false)).await;
@@ -523,9 +475,7 @@ async fn evacuation_checks_feasibility_first() {
 async fn stop_takes_lease_and_online_fileserver_cannot_be_lost() {
     let fixture = fixture().await;
     fixture.add_fileservers(3).await;
-    let plan = fixture.plan("a/b").await;
-    let path = format!("/api/v1/imports/{}/finish", plan.id);
-    fixture.send("POST", &path, Some(ApiFixture::receipts(&plan, &[1, 1, 1]))).await;
+    fixture.add_repository("a/b", 3).await;
     let payload = |name| Some(json!({ "fileservers": [name], "lease_ms": 60_000 }));
     let (_, accepted) = fixture.send("POST", "/api/v1/maintenance-leases", payload("fs-1")).await;
     assert_eq!(accepted["ok"], json!(true));
@@ -584,9 +534,7 @@ async fn adds_component_once_by_public_key() {
     assert_eq!(components::list(&fixture.api.admin.db).await.unwrap().len(), 1);
     let (_, status) = fixture.send("GET", "/api/v1/status", None).await;
     assert_eq!(status["components"][0]["down"], true, "it never started: {status}");
-    components::record_heartbeat(&fixture.api.admin.db, "w-1", components::Heartbeat::First)
-        .await
-        .unwrap();
+    heartbeats::record(&fixture.api.admin.db, "w-1", heartbeats::Heartbeat::First).await.unwrap();
     assert_eq!(
         fixture.send("POST", "/api/v1/components", payload(6)).await.0,
         StatusCode::CONFLICT

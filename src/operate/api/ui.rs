@@ -57,7 +57,6 @@ pub fn routes() -> Router<ApiState> {
         .route("/repositories", get(repositories::list))
         .route("/repositories/{name}", get(repositories::show))
         .route("/search", get(search::show))
-        .route("/attempts", get(attempts::list))
         .route("/policy", get(policy::show))
         .route("/audit", get(audit::list))
         .route("/help", get(help::index))

@@ -6,6 +6,7 @@
 
 mod blank;
 
+use crate::failure::CliError;
 use clap::{Args, Parser, ValueEnum};
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -60,6 +61,16 @@ pub struct ChangeArgs {
     pub dry_run: bool,
 }
 
+impl ChangeArgs {
+    /// Returns the reason for an `action` that must have one, such as "removing a key".
+    pub fn required_reason(&self, action: &str) -> Result<String, CliError> {
+        self.reason.clone().filter(|reason| !reason.trim().is_empty()).ok_or_else(|| {
+            CliError::usage(format!("{action} requires --reason"))
+                .hint("add --reason 'TEXT'; it is recorded in the audit log")
+        })
+    }
+}
+
 /// When an exception expires.
 #[derive(Debug, Clone, Copy, Args)]
 #[group(id = "end", multiple = false)]
@@ -80,8 +91,6 @@ pub enum OutputFormat {
     Wide,
     /// JSON.
     Json,
-    /// YAML with the same fields as the JSON output.
-    Yaml,
     /// CSV with one row per list item.
     Csv,
 }

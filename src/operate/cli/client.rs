@@ -114,6 +114,10 @@ impl ApiClient {
 
     /// Returns the path and query of a call. The parameter is escaped, so it stays one segment.
     fn target(&self, route: Route, parameter: Option<&str>, query: &str) -> anyhow::Result<String> {
+        // A URL drops these segments, so the call would reach another route.
+        if let Some(name @ ("." | "..")) = parameter {
+            return Err(CliError::usage(format!("{name:?} is not a valid name")).into());
+        }
         let segments = route.path.split('/').skip(1).map(|segment| match parameter {
             Some(parameter) if segment.starts_with('{') => parameter,
             _ => segment,
@@ -164,7 +168,12 @@ impl ApiClient {
             return Ok(bytes);
         }
         if let Ok(problem) = serde_json::from_slice::<ErrorBody>(&bytes) {
-            return Err(api_error(problem).into());
+            let avoid = problem.avoid.clone();
+            let failure = api_error(problem);
+            return Err(match avoid {
+                Some(avoid) => Replanned { failure, avoid }.into(),
+                None => failure.into(),
+            });
         }
         let text = String::from_utf8_lossy(&bytes);
         let message = format!("{}: {status}: {}", self.base, text.trim());
@@ -199,6 +208,15 @@ impl ApiClient {
             "is `trued up` (or `trued serve`) running? use --url or TRUED_URL for another address",
         )
     }
+}
+
+/// A failure after which the server has changed its plan, so that the request is worth repeating.
+#[derive(Debug, thiserror::Error)]
+#[error("{failure}")]
+pub struct Replanned {
+    pub failure: CliError,
+    /// The fileservers that have failed so far, which the server does not remember.
+    pub avoid: String,
 }
 
 /// The encoded request of an operation.
@@ -284,7 +302,7 @@ fn read_token(global: &GlobalArgs) -> anyhow::Result<Option<String>> {
 fn api_error(problem: ErrorBody) -> CliError {
     let exit = match problem.code.as_str() {
         "bad-request" | "not-found" | "unauthorized" | "forbidden" => Exit::Usage,
-        "unsafe" => Exit::Unsafe,
+        "unsafe" | "needs-admin" => Exit::Unsafe,
         "unavailable" => Exit::Unreachable,
         _ => Exit::Failed,
     };
@@ -316,6 +334,7 @@ mod tests {
         let client = ApiClient::new(&global(Some("http://127.0.0.1:1"), Path::new("."))).unwrap();
         let target = client.target(GetRepository::ROUTE, Some("group/repo"), "").unwrap();
         assert_eq!(target, "/api/v1/repositories/group%2Frepo");
+        assert!(client.target(GetRepository::ROUTE, Some(".."), "").is_err());
     }
 
     // The server rejects blank query parameters.

@@ -2,7 +2,6 @@
 //! has its arguments, subcommands, examples and implementation.
 
 mod apply;
-mod attempts;
 mod audit;
 mod backlog;
 mod backup;
@@ -12,20 +11,17 @@ mod config;
 mod daemon;
 mod exception;
 mod fileserver;
-mod git_token;
+mod generate;
 mod goal;
 mod init;
 mod inventory;
-mod join_token;
 mod label;
-mod manual;
 mod migrate;
 mod mirror;
 mod plan;
 mod policy;
-mod repair;
 mod repo;
-mod route;
+mod set;
 mod sql;
 mod ssh_key;
 mod status;
@@ -50,18 +46,17 @@ const GROUPS: &[(&str, &[&str])] = &[
         &["status", "why", "repo", "fileserver", "goal", "sql", "plan", "apply", "backlog", "up"],
     ),
     ("Monitor the fleet", &["top", "audit"]),
-    ("Control repairs", &["policy", "exception", "repair", "attempts"]),
+    ("Control repairs", &["policy", "exception"]),
     ("Copy and recover data", &["mirror", "backup", "inventory"]),
-    ("Manage Git traffic", &["route", "webhook"]),
-    ("Manage access", &["token", "git-token", "ssh-key", "branch-rule"]),
-    ("Set up a fleet", &["init", "migrate", "config", "join-token", "component"]),
+    ("Manage access", &["token", "ssh-key", "branch-rule"]),
+    ("Set up a fleet", &["init", "migrate", "config", "component", "webhook"]),
     ("Run a component", &["serve", "worker", "router", "agent"]),
-    ("Set up your shell", &["completions", "man"]),
+    ("Set up your shell", &["generate"]),
 ];
 
 /// Self-healing storage for Git.
 #[derive(Debug, Parser)]
-#[command(name = "trued", version, propagate_version = true, max_term_width = 100)]
+#[command(name = "trued", version, max_term_width = 100)]
 pub struct Arguments {
     #[command(flatten)]
     pub global: GlobalArgs,
@@ -91,17 +86,13 @@ pub enum Command {
     Component(component::ComponentCommand),
     /// Show the audit log.
     Audit(audit::AuditArgs),
-    /// Manage API tokens.
+    /// Manage the tokens of API clients, Git clients and joining components.
     Token(token::TokenCommand),
-    /// Manage the tokens of Git clients.
-    GitToken(git_token::GitTokenCommand),
-    /// Manage the tokens with which components join the fleet.
-    JoinToken(join_token::JoinTokenCommand),
     /// Manage the SSH keys of Git clients.
     SshKey(ssh_key::SshKeyCommand),
     /// Protect branches and tags from force pushes, deletion and other users.
     BranchRule(branch_rule::BranchRuleCommand),
-    /// Unsubscribe a removed webhook from push events and notifications.
+    /// Unsubscribe a removed webhook.
     Webhook(webhook::WebhookCommand),
     /// Create, import, inspect, change and remove repositories.
     Repo(repo::RepoCommand),
@@ -128,18 +119,12 @@ pub enum Command {
     Plan(plan::PlanArgs),
     /// Show the plan of a change of policy, ask, and put it in force.
     ///
-    /// Exit code 4: the change needs --confirm or --accept, and was not applied.
+    /// Exit code 4: the change needs an admin, --confirm or --accept, and was not applied.
     Apply(apply::ApplyCommand),
     /// Show, set, export and roll back the policy in force.
     Policy(policy::PolicyCommand),
-    /// Inspect repairs and their effective limits.
-    Repair(repair::RepairCommand),
-    /// List and manage open findings that need a repair.
+    /// List and manage the findings that need a repair, and their attempts.
     Backlog(backlog::BacklogArgs),
-    /// List or cancel queued and running attempts.
-    Attempts(attempts::AttemptsArgs),
-    /// Show, set or explain the rules that choose a replica for each read.
-    Route(route::RouteCommand),
     /// Pause a goal, mute a warning, or set a temporary quota, limit or debug rule.
     Exception(exception::ExceptionCommand),
     /// Explain what is wrong with a repository, replica or fileserver.
@@ -156,15 +141,14 @@ pub enum Command {
     Top(top::TopArgs),
     /// Check or show the configuration.
     Config(config::ConfigCommand),
-    /// Print a shell completion script.
-    Completions(manual::CompletionsArgs),
-    /// Print or write manual pages.
-    Man(manual::ManArgs),
+    /// Generate manual pages or a shell completion script.
+    Generate(generate::GenerateArgs),
 }
 
 /// Returns the tree of all commands, with their help.
 pub fn definition() -> clap::Command {
-    help::group_commands(confirm::accept_yes_everywhere(Arguments::command()), GROUPS)
+    let root = confirm::accept_yes_everywhere(Arguments::command());
+    help::group_commands(help::shorten_pages(root), GROUPS)
 }
 
 /// Parses a command line. A request for help or the version is also an error.
@@ -198,7 +182,7 @@ impl Command {
 
     /// Whether it writes only files that are meant for other users: definitions and manuals.
     const fn writes_public_files(&self) -> bool {
-        matches!(self, Self::Goal(_) | Self::Policy(_) | Self::Repair(_) | Self::Man(_))
+        matches!(self, Self::Goal(_) | Self::Policy(_) | Self::Generate(_))
     }
 }
 
@@ -237,13 +221,11 @@ pub async fn run(arguments: Arguments) -> anyhow::Result<Exit> {
         Command::Router(args) => daemon::router(&global, args).await,
         Command::Agent(args) => daemon::agent(&global, args).await,
         Command::Init(args) => Box::pin(init::run(&global, args)).await,
-        Command::JoinToken(args) => join_token::run(&global, args).await,
         Command::Migrate(args) => migrate::run(&global, args).await,
         Command::Inventory(args) => inventory::run(&global, args).await,
         Command::Component(args) => component::run(&global, args).await,
         Command::Audit(args) => audit::run(&global, args).await,
         Command::Token(args) => token::run(&global, args).await,
-        Command::GitToken(args) => git_token::run(&global, args).await,
         Command::SshKey(args) => ssh_key::run(&global, args).await,
         Command::BranchRule(args) => branch_rule::run(&global, args).await,
         Command::Webhook(args) => webhook::run(&global, args).await,
@@ -256,17 +238,13 @@ pub async fn run(arguments: Arguments) -> anyhow::Result<Exit> {
         Command::Plan(args) => plan::run(&global, args).await,
         Command::Apply(args) => apply::run(&global, args).await,
         Command::Policy(args) => policy::run(&global, args).await,
-        Command::Repair(args) => repair::run(&global, args).await,
         Command::Backlog(args) => backlog::run(&global, args).await,
-        Command::Attempts(args) => attempts::run(&global, args).await,
-        Command::Route(args) => route::run(&global, args).await,
         Command::Exception(args) => exception::run(&global, args).await,
         Command::Why(args) => why::run(&global, &args).await,
         Command::Status(args) => status::run(&global, &args).await,
         Command::Top(args) => top::run(&global, &args).await,
         Command::Config(args) => config::run(&global, &args).await,
-        Command::Completions(args) => Ok(manual::completions(args.shell)),
-        Command::Man(args) => manual::run(&args.command, args.directory.as_deref()),
+        Command::Generate(args) => generate::run(&args),
     }?;
 
     // Long-running commands print only status to stdout, so a failed write does not fail them.
@@ -281,7 +259,7 @@ mod tests {
     use super::*;
 
     fn parse(line: &str) -> Result<Arguments, clap::Error> {
-        Arguments::try_parse_from(line.split_whitespace())
+        super::parse(line.split_whitespace().map(Into::into))
     }
 
     #[test]
@@ -316,6 +294,17 @@ mod tests {
             "trued exception limit re-replicate.in_flight",
             "trued repo create x --object-format md5",
             "trued serve --worker --credentials x",
+            "trued repo set x",
+            "trued repo list --forks-of x --removed",
+            "trued fileserver set x",
+            "trued fileserver set x --zone z --weight 1",
+            "trued fileserver set x --zone z --no-zone",
+            "trued backlog --watch",
+            "trued backlog --watch --goal g",
+            "trued backlog --attempts --goal g",
+            "trued goal evaluate g --limit 1",
+            "trued goal show g --history --explain",
+            "trued goal check --fixtures --database-url x",
         ] {
             assert!(parse(invalid).is_err(), "{invalid}");
         }
@@ -329,7 +318,7 @@ mod tests {
         for (invalid, expected) in [
             ("trued up --listen 7080", "\"7080\" is not an address such as 127.0.0.1:7080"),
             ("trued up --router-listen localhost:1", "\"localhost:1\" is not an address such as"),
-            ("trued repo set-replicas x four", "\"four\" is not a whole number from 1 to"),
+            ("trued repo set x --replicas four", "\"four\" is not a whole number from 1 to"),
             ("trued repo create x --replicas 0", "\"0\" is not a whole number from 1 to"),
         ] {
             let error = parse(invalid).unwrap_err().to_string();
@@ -361,8 +350,11 @@ mod tests {
 
     #[test]
     fn accepts_global_flags_before_or_after_command() {
-        assert!(parse("trued --url http://127.0.0.1:1 status -o json").is_ok());
-        assert!(parse("trued status -o json --url http://127.0.0.1:1").is_ok());
+        for line in ["-o json repo list", "repo -o json list", "repo list -o json"] {
+            let global = parse(&format!("trued --data d {line}")).unwrap().global;
+            assert_eq!(global.output, args::OutputFormat::Json, "{line}");
+            assert_eq!(global.data.to_str(), Some("d"), "{line}");
+        }
         assert!(parse("trued up --data ./d --no-respawn").is_ok());
     }
 
@@ -418,20 +410,11 @@ mod tests {
     }
 
     #[test]
-    fn help_lists_global_flags_under_their_own_heading() {
-        let mut root = definition();
-        root.build();
-        for path in help::runnable_commands() {
-            let find = |command: &clap::Command, word| command.find_subcommand(word).cloned();
-            let mut words = path.split(' ');
-            let top = find(&root, words.next().unwrap()).unwrap();
-            let mut command = words.fold(top, |parent, word| find(&parent, word).unwrap());
-            let help = command.render_help().to_string();
-            let (own, global) = help.split_once("\nGlobal options:\n").expect(&path);
-            for flag in ["--url <URL>", "--config <FILE>", "--log-level <LEVEL>"] {
-                assert!(global.contains(flag) && !own.contains(flag), "{path}: {help}");
-            }
-            assert!(!global.contains("--dry-run "), "{path}: {help}");
+    fn top_level_help_lists_the_global_flags() {
+        let help = parse("trued --help").unwrap_err().to_string();
+        let (_, global) = help.split_once("\nGlobal options:\n").unwrap();
+        for flag in ["--url <URL>", "--config <FILE>", "--log-level <LEVEL>"] {
+            assert!(global.contains(flag), "{help}");
         }
     }
 

@@ -49,7 +49,7 @@ pub fn confirm_change(required: Option<u64>, yes: bool) -> Result<Option<u64>, C
 }
 
 /// Returns the user's answer, or `None` if there is no terminal to read from.
-fn ask(question: &str) -> Option<String> {
+pub fn ask(question: &str) -> Option<String> {
     if !std::io::stdin().is_terminal() {
         return None;
     }

@@ -13,7 +13,7 @@ pub enum Exit {
     Usage = 2,
     /// Findings are open, or the fleet is not healthy.
     Open = 3,
-    /// The operation was rejected as unsafe.
+    /// The operation was rejected as unsafe, or a change of policy needs an admin.
     Unsafe = 4,
     /// The API, the database or an agent is unreachable.
     Unreachable = 5,
@@ -42,10 +42,6 @@ impl CliError {
         Self::new(Exit::Usage, message)
     }
 
-    pub fn missing_reason(message: impl Into<String>) -> Self {
-        Self::usage(message).hint("add --reason 'TEXT'; it is recorded in the audit log")
-    }
-
     pub fn hint(mut self, hint: impl Into<String>) -> Self {
         self.hint = Some(hint.into());
         self
@@ -61,11 +57,12 @@ pub fn exit_code_of(error: &anyhow::Error) -> Exit {
         if let Some(error) = cause.downcast_ref::<AdminError>() {
             return match error.kind {
                 AdminErrorKind::BadRequest | AdminErrorKind::Forbidden => Exit::Usage,
-                AdminErrorKind::Unsafe => Exit::Unsafe,
+                AdminErrorKind::Unsafe | AdminErrorKind::NeedsAdmin => Exit::Unsafe,
                 AdminErrorKind::Unavailable => Exit::Unreachable,
-                AdminErrorKind::NotFound | AdminErrorKind::Refused | AdminErrorKind::Failed => {
-                    Exit::Failed
-                }
+                AdminErrorKind::NotFound
+                | AdminErrorKind::Refused
+                | AdminErrorKind::Replanned
+                | AdminErrorKind::Failed => Exit::Failed,
             };
         }
         if let Some(kind) = ServerErrorKind::of(cause) {

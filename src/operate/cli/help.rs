@@ -1,13 +1,37 @@
-//! Formats the examples and the grouped command list of `--help` and the manual pages.
+//! Lays out `--help` and the manual pages: examples, groups of commands and global options.
 
 use crate::commands::definition;
-use clap::Command;
+use clap::{Arg, ArgAction, Command};
 use std::fmt::Write as _;
 
 /// Formats command lines for a command's `after_help`. A test parses each of them, and fails for a
 /// command that has none.
 pub(crate) fn examples(lines: &[&str]) -> String {
     format!("Example:\n  {}", lines.join("\n  "))
+}
+
+/// Gives every command one compact page for `-h` and `--help`, and lists the global options only
+/// on that of `root`.
+pub(crate) fn shorten_pages(root: Command) -> Command {
+    let help = Arg::new("help").short('h').long("help").help("Print help");
+    let root = root.disable_help_flag(true).arg(help.action(ArgAction::HelpShort).global(true));
+    // clap copies a global option only into the commands that lack it.
+    let globals = root.get_arguments().filter(|option| option.is_global_set());
+    let hidden: Vec<_> = globals.map(|option| option.clone().hide(true)).collect();
+    root.mut_subcommands(|command| show_all_paragraphs(command).args(&hidden))
+}
+
+/// clap's compact layout would show only the first paragraph of each description.
+fn show_all_paragraphs(command: Command) -> Command {
+    let description = command.get_long_about().or(command.get_about()).cloned();
+    command
+        .before_help(description.unwrap_or_default())
+        .help_template("{before-help}{usage-heading} {usage}\n\n{all-args}{after-help}")
+        .mut_args(|argument| match argument.get_long_help().cloned() {
+            Some(text) => argument.help(text),
+            None => argument,
+        })
+        .mut_subcommands(show_all_paragraphs)
 }
 
 /// Lists the commands of `root` under the headings of `groups`. clap has no headings for
@@ -95,6 +119,69 @@ mod tests {
         }
     }
 
+    /// Phrases that only look like commands.
+    const PROSE: [&str; 2] = ["trued component", "trued goal admin"];
+
+    /// Returns the commands that `line` names but that do not exist. Prose also mentions trued, so
+    /// the first word must be a command only in code.
+    fn unknown_commands<'a>(root: &Command, line: &'a str, is_code: bool) -> Vec<&'a str> {
+        let mut unknown = Vec::new();
+        for (at, _) in line.match_indices("trued ") {
+            let (before, rest) = line.split_at(at);
+            let is_command =
+                ["`", "<code>", "$ ", "$(", "bin/"].iter().any(|x| before.ends_with(x))
+                    || (is_code && before.trim().is_empty());
+            let mention = rest.split(|c| !matches!(c, 'a'..='z' | '-' | ' ')).next().unwrap();
+            let mut words =
+                mention.split(' ').skip(1).take_while(|word| word.starts_with(char::is_alphabetic));
+            if !is_command && PROSE.iter().any(|phrase| mention.starts_with(phrase)) {
+                continue;
+            }
+            let Some(first) = words.next() else { continue };
+            let exists = match (root.find_subcommand(first), words.next()) {
+                (None, _) => !is_command,
+                (Some(group), Some(second)) if group.is_subcommand_required_set() => {
+                    group.find_subcommand(second).is_some()
+                }
+                (Some(_), _) => true,
+            };
+            if !exists {
+                unknown.push(mention);
+            }
+        }
+        unknown
+    }
+
+    #[test]
+    fn documents_scripts_and_messages_name_only_commands_that_exist() {
+        let root = definition();
+        let sample = "trued heals: see `trued stat`, `trued repo list` or run trued repo ls.";
+        assert_eq!(unknown_commands(&root, sample, false), ["trued stat", "trued repo ls"]);
+
+        let project = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../../..");
+        let sources = "README.md CONTRIBUTING.md SECURITY.md docs goals repairs packaging script \
+                       config src tests/deployment";
+        let mut pending: Vec<_> = sources.split(' ').map(|path| project.join(path)).collect();
+        let mut failures = Vec::new();
+        while let Some(path) = pending.pop() {
+            if let Ok(entries) = std::fs::read_dir(&path) {
+                pending.extend(entries.map(|entry| entry.unwrap().path()));
+                continue;
+            }
+            let text = String::from_utf8(std::fs::read(&path).unwrap()).unwrap_or_default();
+            let mut is_code = path.extension().is_none_or(|extension| extension == "sh");
+            for line in text.lines().take_while(|line| *line != "mod tests {") {
+                if let Some(language) = line.trim().strip_prefix("```") {
+                    is_code = language == "sh";
+                }
+                for mention in unknown_commands(&root, line, is_code) {
+                    failures.push(format!("{}: {mention}", path.display()));
+                }
+            }
+        }
+        assert!(failures.is_empty(), "{failures:#?}");
+    }
+
     #[test]
     fn help_documents_health_codes_and_goal_removal() {
         let help = |line: &str| {
@@ -125,10 +212,12 @@ mod tests {
     }
 
     #[test]
-    fn help_includes_description_and_example() {
+    fn help_is_one_short_page_with_description_and_example() {
         for path in runnable_commands() {
             let line = format!("trued {path} --help");
             let help = parse(line.split(' ').map(OsString::from)).unwrap_err().to_string();
+            assert!(help.lines().count() <= 45, "shorten {line}: {help}");
+            assert!(!help.contains("--log-level <LEVEL>"), "{line} repeats the global options");
             assert!(help.contains("Example:\n  trued "), "{line}: {help}");
             assert!(
                 help.lines().next().is_some_and(|about| !about.starts_with("Usage")),

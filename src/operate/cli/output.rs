@@ -69,8 +69,7 @@ pub fn print_value<T: Serialize>(
         OutputFormat::Json => line(&serde_json::to_string_pretty(value)?),
         OutputFormat::Table => line(table().trim_end()),
         OutputFormat::Wide => line(&wide_table(&to_ordered_json(value)?)),
-        OutputFormat::Yaml => line(&to_ordered_json(value)?.yaml()),
-        OutputFormat::Csv => line(&to_ordered_json(value)?.csv()),
+        OutputFormat::Csv => line(&to_ordered_json(value)?.csv()?),
     }
     Ok(())
 }

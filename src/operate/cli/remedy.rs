@@ -1,8 +1,8 @@
 //! Hints for repositories whose replication factor exceeds the number of eligible fileservers.
 
 use crate::command_hint::shell_quote;
+use trued_db::report::rows::BacklogRow;
 use trued_model::humanize::format_count;
-use trued_model::report::BacklogRow;
 
 /// Explains why a new repository is under-replicated and how to fix it.
 pub fn under_replication_hint(name: &str, eligible: u32, replication_factor: u32) -> String {
@@ -44,7 +44,7 @@ fn add_fileservers_hint(name: &str, eligible: u32, replication_factor: u32) -> S
     } else {
         format_count(shortfall, "fileserver")
     };
-    format!("add {fileservers}, or `trued repo set-replicas {} {eligible}`", shell_quote(name))
+    format!("add {fileservers}, or `trued repo set {} --replicas {eligible}`", shell_quote(name))
 }
 
 #[cfg(test)]
@@ -68,14 +68,14 @@ mod tests {
             serde_json::from_value(row).unwrap()
         };
         let full = "no fileserver is eligible for the replica: 2 already storing the repository";
-        let hint = "add a fileserver, or `trued repo set-replicas one 2`";
+        let hint = "add a fileserver, or `trued repo set one --replicas 2`";
         assert_eq!(status_with_hint(&row(2, &[])), format!("{full}; {hint}"));
         assert_eq!(status_with_hint(&row(1, &[])), full, "one of the two replicas does not count");
         let other = format!("{full}, 1 not online");
         assert_eq!(status_with_hint(&row(2, &[("not online".to_owned(), 1)])), other);
         assert!(
             under_replication_hint("one", 2, 4)
-                .ends_with("add 2 fileservers, or `trued repo set-replicas one 2`")
+                .ends_with("add 2 fileservers, or `trued repo set one --replicas 2`")
         );
     }
 }

@@ -101,3 +101,16 @@ pub fn database_url(global: &GlobalArgs, flag: Option<&str>) -> anyhow::Result<S
     let config = load(global, &[Flag::database_url(flag)])?;
     database::require_url(config.database.url)
 }
+
+/// Opens the database of `--database-url`, on which a command then runs the API's own operation.
+/// This needs no controller and no token: write access to the database is sufficient authorization.
+pub async fn direct_database(
+    global: &GlobalArgs,
+    url: Option<&str>,
+) -> anyhow::Result<Option<trued_db::Database>> {
+    if url.is_none() {
+        return Ok(None);
+    }
+    let (db, _) = trued_server::database::open_current(&database_url(global, url)?).await?;
+    Ok(Some(db))
+}

@@ -5,8 +5,6 @@ mod reference;
 use std::path::Path;
 use std::time::Duration;
 
-use trued_model::step::Step;
-
 use crate::keys::KEYS;
 use crate::{Config, ConfigError, ConfigLayers};
 
@@ -134,7 +132,7 @@ fn lists_are_arrays_in_files_and_words_elsewhere() {
 #[test]
 fn values_outside_their_range_are_rejected() {
     for (line, expected) in [
-        ("goals.concurrency = 65", "\"65\" is not a whole number from 1 to 64"),
+        ("worker.concurrency = 257", "\"257\" is not a whole number from 1 to 256"),
         ("push.lease = '11m'", "\"11m\" is longer than 10 minutes"),
         ("router.client_memory = '1MiB'", "\"1MiB\" is below 64MiB"),
         ("telemetry.otlp = 'traces.example:4318'", "is not a URL"),
@@ -159,22 +157,12 @@ fn unusable_ca_file_is_rejected() {
 }
 
 #[test]
-fn concurrency_description_names_deferrable_steps() {
-    let reason = Config::default().field("worker.concurrency").unwrap().key.description.concat();
-    for step in Step::ALL {
-        let is_mentioned = reason.contains(&format!("`{step}`"));
-        let error = format!("{step}: {reason}");
-        assert_eq!(is_mentioned, step.properties().scheduling.is_background(), "{error}");
-    }
-}
-
-#[test]
 fn unknown_key_error_has_location_and_valid_names() {
     let error = load_error("[fleet]\ngrace = \"20s\"\n\n[goals]\nschedul = \"x\"\n");
     assert_eq!(
         error,
         "trued.toml:5: unknown key goals.schedul; valid keys: goals.schedule, \
-         goals.poll_interval, goals.concurrency"
+         goals.poll_interval"
     );
     let error = load_error("[nonsense]\nx = 1\n");
     assert_eq!(

@@ -10,7 +10,7 @@ use trued_admin::storage::{ForkOrder, RefOutcome, Storage};
 use trued_agent::layout::RootLayout;
 use trued_controller::distribution::{branch_rules, removal_markers};
 use trued_controller::observe::new_disk;
-use trued_db::routing;
+use trued_db::serving::routing;
 use trued_model::client::Client;
 use trued_model::fleet::{Fileserver, Repository};
 use trued_model::hidden_refs::HiddenRefs;

@@ -15,8 +15,8 @@ use std::os::unix::fs::{
 use std::path::{Path, PathBuf};
 use trued_api_types::FleetMembership;
 use trued_db::Database;
-use trued_db::components::{self, KeyStatus};
-use trued_db::fleet::FleetIdentity;
+use trued_db::access::components::{self, KeyStatus};
+use trued_db::topology::fleet::FleetIdentity;
 use trued_model::checksum::ChecksumKey;
 use trued_model::grant::{Component, Credentials, Role};
 use trued_model::key::PublicKey;
@@ -126,8 +126,8 @@ pub fn read(path: &Path, role: Role) -> anyhow::Result<Credentials> {
 /// Returns a hint on how to get credentials for `role`.
 fn creation_hint(role: Role) -> String {
     format!(
-        "a process creates a missing file if it has --join URL and a token from `trued join-token \
-         create NAME --role {role}`; `trued init` starts a new fleet"
+        "a process creates a missing file if it has --join URL and a token from `trued token \
+         create NAME --kind join --role {role}`; `trued init` starts a new fleet"
     )
 }
 

@@ -5,8 +5,10 @@ use crate::error::{ErrorKind, ServerError, format_chain, is_database_outage, kin
 use anyhow::Context as _;
 use std::path::Path;
 use trued_config::Config;
-use trued_db::goals_role::{self, RoleStatus};
-use trued_db::{Database, SchemaState, fleet};
+use trued_db::Database;
+use trued_db::access::goals_role::{self, RoleStatus};
+use trued_db::engine::schema::SchemaState;
+use trued_db::topology::fleet;
 use trued_model::checksum::ChecksumKey;
 use trued_model::settings::value::mask_url;
 use trued_revisions::BuiltinUpdate;

@@ -4,10 +4,10 @@
 use std::sync::Arc;
 
 use trued_config::Config;
-use trued_db::components::DependencyErrors;
+use trued_db::access::component_status::dependency_errors::DependencyErrors;
 use trued_jwt::Issuers;
 use trued_model::rng::Rng;
-use trued_notify::{Outbox, RedisTransport, TransportStatus};
+use trued_notify::{RedisTransport, SendBuffer, TransportStatus};
 use trued_object_store::Store;
 use trued_runtime::shutdown::Shutdown;
 
@@ -18,15 +18,16 @@ use crate::ServerError;
 pub(crate) struct Dependencies {
     pub lfs_store: Option<Store>,
     pub backup_store: Option<Store>,
-    pub redis: Option<Outbox>,
+    pub redis: Option<SendBuffer>,
 }
 
 impl Dependencies {
     pub(crate) fn errors(&self, component: &str) -> DependencyErrors {
-        let redis = self.redis.as_ref().and_then(|outbox| match outbox.transport_status() {
-            TransportStatus::Down { reason, .. } => Some(reason),
-            TransportStatus::Unknown | TransportStatus::Up => None,
-        });
+        let redis =
+            self.redis.as_ref().and_then(|send_buffer| match send_buffer.transport_status() {
+                TransportStatus::Down { reason, .. } => Some(reason),
+                TransportStatus::Unknown | TransportStatus::Up => None,
+            });
         DependencyErrors {
             component: component.to_owned(),
             lfs_store: self.lfs_store.as_ref().and_then(Store::problem),
@@ -67,7 +68,7 @@ pub fn redis_transport(
     Ok(Some(transport))
 }
 
-/// Sends the messages in the transport's outbox until shutdown.
+/// Sends the messages in the transport's send buffer until shutdown.
 pub(crate) fn start_redis_sender(redis: Option<&RedisTransport>, shutdown: &Shutdown) {
     let Some(redis) = redis.cloned() else { return };
     shutdown.spawn("Redis", move |stop| redis.clone().send(stop));

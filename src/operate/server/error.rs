@@ -183,7 +183,7 @@ mod tests {
         }
         let is_outage = |kind: std::io::ErrorKind| {
             let source = sqlx::Error::Io(kind.into());
-            is_database_outage(&DatabaseError::Sql { context: "connecting", source }.into())
+            is_database_outage(&DatabaseError::Sql { context: "connecting".into(), source }.into())
         };
         assert!(is_outage(std::io::ErrorKind::ConnectionRefused));
         assert!(is_outage(std::io::ErrorKind::NotConnected));

@@ -5,7 +5,9 @@ use std::sync::Arc;
 use anyhow::Context as _;
 use futures::FutureExt as _;
 use trued_config::Config;
-use trued_db::{Database, Engine, address, goals_role};
+use trued_db::access::goals_role;
+use trued_db::engine::address;
+use trued_db::{Database, Engine};
 use trued_goals::session::{GoalError, GoalEvaluator};
 
 use crate::ServerError;

@@ -3,7 +3,8 @@
 use std::time::{Duration, Instant};
 
 use trued_db::Database;
-use trued_db::components::{self, KeyStatus};
+use trued_db::access::component_status::{dependency_errors, heartbeats};
+use trued_db::access::components::{self, KeyStatus};
 use trued_model::grant::Component;
 use trued_runtime::clock::DatabaseClock;
 use trued_runtime::periodic::Ticker;
@@ -40,14 +41,14 @@ impl Heartbeat {
     }
 
     async fn run(self, process: Shutdown) {
-        let mut kind = components::Heartbeat::First;
+        let mut kind = heartbeats::Heartbeat::First;
         let mut last_heartbeat = None::<Instant>;
         let mut ticker = Ticker::immediate(&process.token());
         while ticker.tick(KEY_CHECK_INTERVAL).await {
             if last_heartbeat.is_none_or(|at| at.elapsed() >= HEARTBEAT_INTERVAL) {
                 last_heartbeat = Some(Instant::now());
                 match self.record(kind).await {
-                    Ok(()) => kind = components::Heartbeat::Later,
+                    Ok(()) => kind = heartbeats::Heartbeat::Later,
                     Err(error) => {
                         let error = &error as &dyn std::error::Error;
                         tracing::debug!(error, "cannot record component heartbeat");
@@ -64,10 +65,10 @@ impl Heartbeat {
         }
     }
 
-    async fn record(&self, kind: components::Heartbeat) -> trued_db::Result<()> {
+    async fn record(&self, kind: heartbeats::Heartbeat) -> trued_db::Result<()> {
         let id = &self.component.id;
-        components::record_dependency_errors(&self.db, &self.dependencies.errors(id)).await?;
-        components::record_heartbeat(&self.db, id, kind).await
+        dependency_errors::record(&self.db, &self.dependencies.errors(id)).await?;
+        heartbeats::record(&self.db, id, kind).await
     }
 
     /// Completes a pending rotation to the component's key. Fails if the key is no longer trusted.

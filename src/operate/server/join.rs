@@ -145,7 +145,7 @@ fn log_ignored_flags(path: &Path, options: &JoinOptions) {
     if options.agent.as_ref().is_some_and(|agent| agent.zone.is_some()) {
         tracing::info!(
             "--zone is ignored because {component} has joined already; change the zone of its \
-             rack with `trued fileserver set-zone`"
+             rack with `trued fileserver set RACK --zone ZONE`"
         );
     }
     // An agent does not know its registered location, so it cannot detect a difference.
@@ -182,7 +182,7 @@ async fn request_membership(
 ) -> anyhow::Result<FleetMembership> {
     let pinned = trued_admin::access::join::pinned_keys(&request.token).ok_or_else(|| {
         ServerError::invalid("the join token is malformed")
-            .hint("use the whole output of `trued join-token create`; it starts with trued_join_")
+            .hint("use the whole output of `trued token create`; it starts with trued_join_")
     })?;
     let builder = Identity::from_seed(key.seed())?.client_builder(&pinned)?;
     let client = builder.timeout(REQUEST_TIMEOUT).build().context("creating an HTTP client")?;

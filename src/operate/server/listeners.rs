@@ -17,7 +17,7 @@ pub(crate) struct ApiListener {
     pub listener: TcpListener,
     /// TLS certificate, or `None` for plain HTTP.
     pub certificate: Option<Arc<ServerCertificate>>,
-    /// The socket for `http.metrics_listen`, if that is set.
+    /// The socket for `telemetry.metrics_listen`, if that is set.
     pub metrics_listener: Option<TcpListener>,
     /// The socket for `join.listen`, if that is set.
     pub join_listener: Option<TcpListener>,
@@ -36,7 +36,8 @@ impl ApiListener {
         let scheme = if certificate.is_some() { "https" } else { "http" };
         let url = local_url(scheme, listener.local_addr()?);
         let metrics_listener =
-            bind_if_set(layers, "http.metrics_listen", settings.metrics_listen).await?;
+            bind_if_set(layers, "telemetry.metrics_listen", config.telemetry.metrics_listen)
+                .await?;
         let join_listener = bind_if_set(layers, "join.listen", config.join.listen).await?;
         Ok(Self { listener, certificate, metrics_listener, join_listener, url })
     }

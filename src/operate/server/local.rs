@@ -7,6 +7,7 @@ mod agents;
 mod child;
 mod directory;
 mod fleet;
+mod readiness;
 mod router_sockets;
 mod startup_progress;
 mod watcher;
@@ -20,7 +21,9 @@ use anyhow::Context as _;
 use futures::TryFutureExt as _;
 use tokio::time::Instant;
 use trued_config::Config;
-use trued_db::{Database, fileservers, fleet_settings};
+use trued_db::Database;
+use trued_db::policy::fleet_settings;
+use trued_db::topology::fileservers;
 use trued_model::fleet::{Health, ObjectFormat};
 use trued_model::grant::Role;
 use trued_model::labels::Labels;
@@ -38,11 +41,9 @@ use crate::{ProcessConfig, ServerError, database, notify};
 use child::AgentSupervisor;
 use directory::DataDirectory;
 use fleet::LocalFleet;
+use readiness::{POLL_INTERVAL, offline_fileservers, probe_write, retry_for, wait_until_serving};
 use router_sockets::{RouterAddresses, RouterSockets};
-use startup_progress::{
-    POLL_INTERVAL, StartupProgress, describe_pending, offline_fileservers, probe_write, retry_for,
-    wait_until_serving,
-};
+use startup_progress::{StartupProgress, describe_pending};
 use watcher::DirectoryWatcher;
 
 pub use agents::LocalAgents;
@@ -250,7 +251,7 @@ async fn open_database(
     startup: &Startup,
     config: &Config,
     data: &DataDirectory,
-) -> anyhow::Result<(Database, trued_db::fleet::FleetIdentity)> {
+) -> anyhow::Result<(Database, trued_db::topology::fleet::FleetIdentity)> {
     let url = match config.database.url.as_str() {
         "" => format!("sqlite:{}", data.path().join("trued.db").display()),
         url => url.to_owned(),
@@ -264,19 +265,19 @@ async fn migrate(
     db: &Database,
     config: &Config,
     data: &DataDirectory,
-) -> anyhow::Result<trued_db::fleet::FleetIdentity> {
+) -> anyhow::Result<trued_db::topology::fleet::FleetIdentity> {
     for warning in database::migrate(db).await?.builtins.warnings {
         tracing::warn!(target: EVENT, "{warning}");
     }
     // A new identity would not match the existing keys and disks.
     if data.credentials_path(fleet::FIRST_AGENT).exists()
-        && trued_db::fleet::find(db).await?.is_none()
+        && trued_db::topology::fleet::find(db).await?.is_none()
     {
         let path = data.path().display();
         return Err(ServerError::invalid(format!("{path} has a fleet, but its database is empty"))
             .hint(format!(
                 "check the database URL, or rebuild the database from the disks with `trued \
-                 inventory import --data {path}`"
+                 inventory rebuild --data {path}`"
             ))
             .into());
     }

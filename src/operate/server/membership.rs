@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use tokio::time::Instant;
-use trued_db::fleet::FleetIdentity;
-use trued_db::{Database, fileservers, rebuild};
+use trued_db::topology::fileservers;
+use trued_db::topology::fleet::FleetIdentity;
+use trued_db::{Database, rebuild};
 use trued_model::fleet::Fileserver;
 use trued_model::grant::Credentials;
 use trued_model::wire::RpcErrorCode;

@@ -1,4 +1,4 @@
-//! Provides an agent's readiness and metrics on `agent.metrics_listen`.
+//! Provides an agent's readiness and metrics on `telemetry.metrics_listen`.
 
 use trued_agent::AgentHandle;
 use trued_agent::metrics::AgentMetrics;

@@ -13,7 +13,7 @@ use tokio::io::AsyncReadExt as _;
 use trued_agent::{AgentError, AgentHandle, AgentOptions, Listen, PackCheckerMode};
 use trued_config::Config;
 use trued_db::Database;
-use trued_db::fleet::FleetIdentity;
+use trued_db::topology::fleet::FleetIdentity;
 use trued_model::grant::Role;
 use trued_model::rng::Rng;
 use trued_notify::ReconcileTrigger;
@@ -91,7 +91,7 @@ async fn controller(
     if let (Some(path), Some(credentials)) = (worker_path, &worker) {
         credentials::check_fleet(path, credentials, &fleet)?;
         let id = &credentials.component.id;
-        if startup.retry(|| trued_db::components::is_revoked(&db, id).err_into()).await? {
+        if startup.retry(|| trued_db::access::components::is_revoked(&db, id).err_into()).await? {
             tracing::error!(
                 "the worker in --worker-credentials was revoked; running the controller without it"
             );
@@ -153,7 +153,7 @@ async fn worker(
     database::require_url(config.database.url.clone())?;
     let credentials = credentials::read(credentials_path, Role::Worker)?;
     let metrics_listener =
-        bind_if_set(&layers, "worker.metrics_listen", config.worker.metrics_listen).await?;
+        bind_if_set(&layers, "telemetry.metrics_listen", config.telemetry.metrics_listen).await?;
 
     let shutdown = &startup.shutdown;
     handle_sighup(shutdown, file, layers, "a worker has no files to reload");
@@ -197,7 +197,7 @@ async fn router(
     let listener = trued_api::bind_anywhere(config.router.listen, &listen_source).await?;
     let ssh = bind_if_set(&layers, "ssh.listen", config.ssh.listen).await?;
     let metrics_listener =
-        bind_if_set(&layers, "router.metrics_listen", config.router.metrics_listen).await?;
+        bind_if_set(&layers, "telemetry.metrics_listen", config.telemetry.metrics_listen).await?;
     let authorizer = router::authorizer(&config)?;
 
     let shutdown = &startup.shutdown;
@@ -228,9 +228,9 @@ async fn router(
 
     let rng = Arc::new(Rng::new(random::seed()?));
     let redis = redis_transport(&config, &fleet.fleet_id, &rng)?;
-    let outbox = redis.as_ref().map(|redis| redis.outbox().clone());
+    let send_buffer = redis.as_ref().map(|redis| redis.send_buffer().clone());
     start_redis_sender(redis.as_ref(), shutdown);
-    let dependencies = Dependencies { lfs_store, backup_store: None, redis: outbox.clone() };
+    let dependencies = Dependencies { lfs_store, backup_store: None, redis: send_buffer.clone() };
     let component = credentials.component.clone();
     Heartbeat { db: db.clone(), component, clock: clock.clone(), dependencies }.start(shutdown);
 
@@ -243,8 +243,8 @@ async fn router(
         db: &db,
         fleet: &fleet,
         credentials: &credentials,
-        trigger: ReconcileTrigger::remote_only(outbox.clone()),
-        outbox,
+        trigger: ReconcileTrigger::remote_only(send_buffer.clone()),
+        send_buffer,
         registry: Registry::default(),
         clock: &clock,
         lfs,
@@ -278,8 +278,8 @@ pub async fn run_agent(
 
     let shutdown = Shutdown::new();
     // The agents of a local fleet share their settings, so they cannot all bind this address.
-    let metrics_address = config.agent.metrics_listen.filter(|_| !has_parent);
-    if let Some(socket) = bind_if_set(&layers, "agent.metrics_listen", metrics_address).await? {
+    let metrics_address = config.telemetry.metrics_listen.filter(|_| !has_parent);
+    if let Some(socket) = bind_if_set(&layers, "telemetry.metrics_listen", metrics_address).await? {
         let probe = probes::AgentProbe(options.handle.clone());
         shutdown.spawn_once(trued_api::probes::serve(socket, probe, shutdown.clone()));
     }

@@ -3,7 +3,7 @@
 use tokio::net::TcpListener;
 use trued_config::Config;
 use trued_db::Database;
-use trued_db::secrets::{self, Secret};
+use trued_db::access::secrets::{self, Secret};
 use trued_router::ssh::{HostKeys, SshListener};
 use trued_runtime::random;
 

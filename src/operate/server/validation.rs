@@ -50,7 +50,7 @@ impl ProcessConfig {
         dependencies::token_issuers(&self.config)?;
         check_distinct(&[
             ("http.listen", Some(http.listen)),
-            ("http.metrics_listen", http.metrics_listen),
+            ("telemetry.metrics_listen", self.config.telemetry.metrics_listen),
             ("join.listen", self.config.join.listen),
         ])?;
         check_shared_services(&self.config)
@@ -69,7 +69,7 @@ impl ProcessConfig {
         }
         check_distinct(&[
             ("router.listen", Some(config.router.listen)),
-            ("router.metrics_listen", config.router.metrics_listen),
+            ("telemetry.metrics_listen", config.telemetry.metrics_listen),
             ("ssh.listen", config.ssh.listen),
         ])?;
         router::certificate(config)?;

@@ -11,12 +11,12 @@ use std::sync::{Arc, Once};
 
 use trued_config::Config;
 use trued_db::Database;
-use trued_db::fleet::FleetIdentity;
+use trued_db::topology::fleet::FleetIdentity;
 use trued_goals::session::GoalEvaluator;
 use trued_model::grant::Credentials;
 use trued_model::placement::Placement;
 use trued_model::rng::Rng;
-use trued_notify::{AttemptNotifier, Outbox, ReconcileTrigger, RedisTransport};
+use trued_notify::{AttemptNotifier, ReconcileTrigger, RedisTransport, SendBuffer};
 use trued_object_store::Store;
 use trued_object_store::lfs::LfsStore;
 use trued_replication::push::PushCoordinator;
@@ -73,7 +73,7 @@ impl ProcessContext {
         let placement = RuledPlacement::new(&config, definitions.clone(), evaluator.clone());
         let rng = Arc::new(Rng::new(random::seed()?));
         let redis = redis_transport(&config, &fleet.fleet_id, &rng)?;
-        let outbox = redis.as_ref().map(|redis| redis.outbox().clone());
+        let send_buffer = redis.as_ref().map(|redis| redis.send_buffer().clone());
 
         Ok(Self {
             config,
@@ -85,8 +85,8 @@ impl ProcessContext {
             shared_tasks: Once::new(),
             lfs_store,
             redis,
-            notifications: AttemptNotifier::with_outbox(outbox.clone()),
-            trigger: ReconcileTrigger::with_outbox(outbox),
+            notifications: AttemptNotifier::with_send_buffer(send_buffer.clone()),
+            trigger: ReconcileTrigger::with_send_buffer(send_buffer),
             registry: Registry::default(),
             rng,
             clock,
@@ -104,8 +104,11 @@ impl ProcessContext {
         credentials: &Credentials,
         backup_store: Option<Store>,
     ) {
-        let dependencies =
-            Dependencies { lfs_store: self.lfs_store.clone(), backup_store, redis: self.outbox() };
+        let dependencies = Dependencies {
+            lfs_store: self.lfs_store.clone(),
+            backup_store,
+            redis: self.send_buffer(),
+        };
         let heartbeat = Heartbeat {
             db: self.db.clone(),
             component: credentials.component.clone(),
@@ -148,7 +151,7 @@ impl ProcessContext {
         })
     }
 
-    fn outbox(&self) -> Option<Outbox> {
-        self.redis.as_ref().map(|redis| redis.outbox().clone())
+    fn send_buffer(&self) -> Option<SendBuffer> {
+        self.redis.as_ref().map(|redis| redis.send_buffer().clone())
     }
 }

@@ -12,8 +12,11 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
-use trued_db::backpressure;
-use trued_db::{Database, attempts, bases, fileservers, findings, repositories};
+use trued_db::Database;
+use trued_db::engine::backpressure;
+use trued_db::reconcile::{attempts, findings};
+use trued_db::storage::{bases, repositories};
+use trued_db::topology::fileservers;
 use trued_model::attempt::{Attempt, Plan};
 use trued_model::base::BaseId;
 use trued_model::circuit_breaker::CircuitBreaker;
@@ -21,8 +24,8 @@ use trued_model::exception::ExceptionKind;
 use trued_model::finding::Finding;
 use trued_model::fleet::Fileserver;
 use trued_model::id::{AttemptId, FileserverId, FindingId, RepositoryId};
-use trued_model::per_id::PerId;
 use trued_model::{ByteSize, Timestamp};
+use trued_planner::per_id::PerId;
 use trued_planner::scheduler::{Decision, SchedulerInput, schedule};
 use trued_planner::view::{FleetView, RepositoryView};
 use trued_runtime::periodic::Ticker;
@@ -207,7 +210,7 @@ async fn decide(
     running: &[Attempt],
 ) -> trued_db::Result<RoundStats> {
     let db = &shared.database;
-    let exceptions = trued_db::exceptions::of_kind(db, ExceptionKind::Limit).await?;
+    let exceptions = trued_db::policy::exceptions::of_kind(db, ExceptionKind::Limit).await?;
     let definitions = shared.definitions.current();
     let overrides = definitions.temporary_limits(&exceptions);
     let limits = definitions.limits(&overrides);
@@ -313,7 +316,7 @@ fn start_traces(
         planned.iter().map(|(finding, _)| (finding.id, finding)).collect();
     for (attempt, finding_id) in created {
         if let Some(finding) = findings.get(finding_id) {
-            traces::emit_attempt_root(shared.agents.fleet(), *attempt, finding);
+            traces::emit_attempt_root(&shared.fleet_id, *attempt, finding);
         }
     }
 }
@@ -397,7 +400,8 @@ async fn load_fleet_view(
         .iter()
         .any(|finding| trued_model::finding::desired_replicas(&finding.evidence).is_some())
     {
-        view.min_replication_factor = trued_db::fleet_settings::min_replication_factor(db).await?;
+        view.min_replication_factor =
+            trued_db::policy::fleet_settings::min_replication_factor(db).await?;
     }
     for (fileserver, bytes) in unreported {
         // Bytes from live attempts, including resyncs, are already counted.
@@ -433,7 +437,7 @@ async fn load_repository_views(
 fn arriving_bytes(running: &[Attempt]) -> PerId<FileserverId, ByteSize> {
     let mut arriving = PerId::default();
     for Attempt { plan, .. } in running {
-        if plan.step.properties().transfers_data
+        if plan.step.transfers_data()
             && let Some(destination) = plan.destination_id
         {
             *arriving.slot(destination) += plan.bytes;
@@ -518,7 +522,7 @@ mod tests {
         state.invalidate();
         trued_db::testing::query(db, INSERT_HELD_FINDING).execute().await.unwrap();
         state.holds.refresh(db, &definitions).await.unwrap();
-        let finding = findings::for_repository(db, RepositoryId(1)).await.unwrap().remove(0);
+        let finding = trued_db::testing::findings_of(db, RepositoryId(1)).await.unwrap().remove(0);
         assert_eq!(finding.state, FindingState::Ready);
         assert_eq!(finding.deferral, None);
         scratch.close().await;

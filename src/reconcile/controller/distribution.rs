@@ -2,6 +2,7 @@
 //! rules, removal markers and readiness.
 
 pub mod branch_rules;
+pub(crate) mod expected;
 pub(crate) mod keys;
 pub(crate) mod quotas;
 pub(crate) mod readiness;

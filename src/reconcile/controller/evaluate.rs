@@ -15,7 +15,7 @@ use tokio::task::{Id, JoinSet};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-use trued_db::backpressure;
+use trued_db::engine::backpressure;
 use trued_goals::schedule::{NextRun, Timetable};
 use trued_goals::{Goal, overrides};
 use trued_model::Timestamp;
@@ -256,7 +256,7 @@ impl Evaluator {
         if definitions.is_builtin(name) {
             return now;
         }
-        let Ok(states) = trued_db::goals::states(&self.shared.database).await else {
+        let Ok(states) = trued_db::reconcile::goals::states(&self.shared.database).await else {
             return now + RETRY_DELAY;
         };
         let own = states.iter().find(|row| row.goal == name);
@@ -423,7 +423,7 @@ impl Evaluator {
 
     /// Returns the goal's stored status, or `None` if there is none or the query fails.
     async fn load_status(&self, name: &str) -> Option<GoalStatus> {
-        match trued_db::goals::state(&self.shared.database, name).await {
+        match trued_db::reconcile::goals::state(&self.shared.database, name).await {
             Ok(status) => status,
             Err(error) => {
                 tracing::warn!(

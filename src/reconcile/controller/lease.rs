@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use tokio::time::Instant;
-use trued_db::{Database, leases};
+use trued_db::Database;
+use trued_db::reconcile::leases;
 
 /// One holder's handle to a named lease.
 #[derive(Debug)]

@@ -78,15 +78,14 @@ pub struct Controller {
 /// Entry point of a controller loop. A loop must be able to rebuild its state after a restart.
 type LoopFn = fn(Arc<ControllerContext>, CancellationToken) -> BoxFuture<'static, ()>;
 
-/// State shared by all loops.
+/// State shared by all loops. It cannot reach an agent, because simulations use it too.
 struct ControllerContext {
     holder: String,
     settings: ControllerSettings,
     database: Database,
     source: GoalEvaluator,
     definitions: ActiveDefinitions,
-    agents: AgentClient,
-    previous_agents: Option<AgentClient>,
+    fleet_id: String,
     notifier: AttemptNotifier,
     trigger: ReconcileTrigger,
     metrics: Arc<ControllerMetrics>,
@@ -104,6 +103,12 @@ impl Controller {
     /// Runs all loops until `stop` is cancelled, then abandons work in progress and releases
     /// leases. All durable state is in the database.
     pub async fn run(self, stop: CancellationToken) {
+        let agents = self.agents.clone();
+        let keys = distribution::keys::KeyDistributor {
+            database: self.database.clone(),
+            agents: agents.clone(),
+            previous_agents: self.previous_agents.clone(),
+        };
         let shared = self.into_context();
         tracing::info!(controller = shared.holder, "controller started");
 
@@ -115,7 +120,6 @@ impl Controller {
         };
         spawn_loop("evaluate", |shared, stop| evaluate::run(shared, stop).boxed());
         spawn_loop("dispatch", |shared, stop| dispatch::run(shared, stop).boxed());
-        spawn_loop("heartbeat", |shared, stop| observe::run(shared, stop).boxed());
         spawn_loop("expiry", |shared, stop| housekeeping::expiry::run(shared, stop).boxed());
         spawn_loop("background-scan", |shared, stop| {
             evaluate::background_scan::run(shared, stop).boxed()
@@ -124,10 +128,13 @@ impl Controller {
         spawn_loop("rule-sweep", |shared, stop| {
             housekeeping::rule_sweep::run(shared, stop).boxed()
         });
-        spawn_loop("removal-markers", |shared, stop| {
-            distribution::removal_markers::run(shared, stop).boxed()
-        });
         spawn_loop("triggers", |shared, stop| evaluate::triggers::run(shared, stop).boxed());
+
+        let context = Arc::clone(&shared);
+        tasks.spawn("removal-markers", move |stop| {
+            distribution::removal_markers::run(Arc::clone(&context), agents.clone(), stop)
+        });
+        tasks.spawn("heartbeat", move |stop| observe::run(Arc::clone(&shared), keys.clone(), stop));
 
         stop.cancelled().await;
         if !tasks.finish(STOP_TIMEOUT).await {
@@ -163,8 +170,7 @@ impl Controller {
             database: self.database,
             source: self.source.with_session_reuse(),
             definitions: self.definitions,
-            agents: self.agents,
-            previous_agents: self.previous_agents,
+            fleet_id: self.agents.fleet().to_owned(),
             notifier: self.notifier,
             trigger: self.trigger,
             metrics: self.metrics,

@@ -3,38 +3,42 @@
 //! Every controller polls, so that its circuit breakers use its own observations. Only the lease
 //! holder writes. Each fileserver is polled independently, so a slow one does not delay the others.
 //!
-//! The lease holder also starts inventory comparisons, collects traffic totals and reports
-//! readiness. Every controller distributes trusted keys, quota overrides and branch rules.
+//! Each status is passed on to `distribution` and, by the lease holder, to `comparisons`
+//! and `traffic`.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use trued_db::fileserver_minutes::{self, FileserverMinute};
-use trued_db::routing::{self, PeerReport};
-use trued_db::{components, fileservers};
+use trued_db::access::component_status::saturation;
+use trued_db::access::components;
+use trued_db::serving::routing::{self, PeerReport};
+use trued_db::topology::fileserver_minutes::{self, FileserverMinute};
+use trued_db::topology::fileservers;
 use trued_model::Timestamp;
 use trued_model::fleet::{DiskState, Fileserver, Health, Intent};
 use trued_model::goal::GoalEvent;
 use trued_model::id::FileserverId;
 use trued_model::wire::AgentStatus;
-use trued_rpc::CallError;
+use trued_rpc::{AgentClient, CallError};
 
 use crate::ControllerContext;
-use crate::distribution::keys::{ExpectedKeys, KeyDistributor};
-use crate::distribution::quotas::ExpectedQuotas;
-use crate::distribution::{branch_rules, readiness};
+use crate::distribution::expected::ExpectedState;
+use crate::distribution::keys::KeyDistributor;
+use crate::distribution::readiness;
 use crate::lease::LeaderLease;
 use crate::metrics::add;
 use assessment::{InventoryState, MAX_REPORT_AGE, assess, consensus, root_changed};
+use comparisons::{ComparisonHistory, ComparisonScheduler};
 use detector::{FailureDetector, HeartbeatOutcome};
 use inventory::InventorySummary;
 use traffic::{TrafficCollector, TrafficCursor};
 
 pub mod assessment;
+mod comparisons;
 pub mod detector;
 mod inventory;
 mod log;
@@ -47,10 +51,6 @@ const LEASE_TTL: Duration = Duration::from_secs(6);
 /// Interval for reloading fileservers and components, which bounds the delay in noticing additions
 /// and intent changes.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
-/// Interval for listing a fileserver's quarantine. By default, entries are kept for a week.
-const QUARANTINE_LIST_INTERVAL: Duration = Duration::from_hours(1);
-/// Maximum concurrent inventory comparisons.
-const MAX_COMPARISONS: usize = 4;
 
 /// A heartbeat with neither a response nor an error after this time is sent again.
 const STUCK_HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -62,10 +62,7 @@ struct MonitoredFileserver {
     status: Option<AgentStatus>,
     in_flight: bool,
     poll_at: Instant,
-    /// The latest inventory comparison task, which may have finished.
-    comparing: Option<AbortHandle>,
-    /// Time at which the quarantine was last listed.
-    quarantine_listed_at: Option<Instant>,
+    comparisons: ComparisonHistory,
     /// The self-test or authentication error that was logged last.
     problem: Option<String>,
     traffic: TrafficCursor,
@@ -78,15 +75,12 @@ struct MonitoredFileserver {
 /// State of the heartbeat loop: the monitored fileservers and the RPCs in flight.
 struct HeartbeatMonitor {
     shared: Arc<ControllerContext>,
+    agents: AgentClient,
     lease: LeaderLease,
     /// Whether this controller holds the lease and writes results.
     is_leader: bool,
     monitored: BTreeMap<FileserverId, MonitoredFileserver>,
-    expected_keys: ExpectedKeys,
-    /// `None` if the last refresh failed.
-    expected_quotas: Option<ExpectedQuotas>,
-    /// Version of the branch rules in the database. `None` if the last refresh failed.
-    expected_rules: Option<i64>,
+    expected: ExpectedState,
     distributor: KeyDistributor,
     /// Recent observations by other components.
     peer_reports: Vec<PeerReport>,
@@ -94,34 +88,29 @@ struct HeartbeatMonitor {
     /// Trusted keys, quota overrides, branch rules and readiness reports being sent to agents, and
     /// new disks being accepted.
     agent_updates: JoinSet<()>,
-    comparisons: JoinSet<(FileserverId, Result<InventorySummary, inventory::CompareError>)>,
-    /// Fileservers waiting for a comparison slot. They are queued because their next heartbeat may
-    /// be a whole `heartbeat.interval` away.
-    waiting: VecDeque<FileserverId>,
+    comparisons: ComparisonScheduler,
     traffic: TrafficCollector,
 }
 
 /// Polls agents until stopped.
-pub(super) async fn run(shared: Arc<ControllerContext>, stop: CancellationToken) {
+pub(super) async fn run(
+    shared: Arc<ControllerContext>,
+    distributor: KeyDistributor,
+    stop: CancellationToken,
+) {
     let mut monitor = HeartbeatMonitor {
         lease: LeaderLease::new(&shared.database, "observe", &shared.holder, LEASE_TTL),
-        distributor: KeyDistributor {
-            database: shared.database.clone(),
-            agents: shared.agents.clone(),
-            previous_agents: shared.previous_agents.clone(),
-        },
-        traffic: TrafficCollector::new(Arc::clone(&shared)),
+        traffic: TrafficCollector::new(Arc::clone(&shared), distributor.agents.clone()),
+        comparisons: ComparisonScheduler::new(shared.database.clone(), distributor.agents.clone()),
+        agents: distributor.agents.clone(),
+        distributor,
         shared,
         is_leader: false,
         monitored: BTreeMap::new(),
-        expected_keys: ExpectedKeys::default(),
-        expected_quotas: None,
-        expected_rules: None,
+        expected: ExpectedState::default(),
         peer_reports: Vec::new(),
         heartbeats: JoinSet::new(),
         agent_updates: JoinSet::new(),
-        comparisons: JoinSet::new(),
-        waiting: VecDeque::new(),
     };
     stop.run_until_cancelled(Box::pin(monitor.run_loop())).await;
     monitor.lease.release().await;
@@ -142,9 +131,9 @@ impl HeartbeatMonitor {
                     self.handle_heartbeat(id, response).await;
                 }
                 Some(_) = self.agent_updates.join_next() => {}
-                Some(Ok((id, result))) = self.comparisons.join_next() => {
+                Some((id, result)) = self.comparisons.join_next() => {
                     self.handle_comparison(id, result).await;
-                    self.start_queued_comparisons();
+                    self.comparisons.start_queued(&mut self.monitored);
                 }
                 () = tokio::time::sleep_until(next) => {}
             }
@@ -156,8 +145,7 @@ impl HeartbeatMonitor {
         self.is_leader = self.lease.ensure_held().await;
         if let Err(error) = self.reload().await {
             // The peer reports and quota overrides are now stale.
-            self.expected_quotas = None;
-            self.expected_rules = None;
+            self.expected.forget_quotas_and_rules();
             self.peer_reports.clear();
             let error = &error as &dyn std::error::Error;
             tracing::warn!(error, "failed to read fileservers; polling the known ones");
@@ -171,20 +159,15 @@ impl HeartbeatMonitor {
         self.shared.clock.sync(db.now()).await?;
         self.peer_reports = routing::peer_reports(db, MAX_REPORT_AGE).await?;
         self.sync_fileservers(rows);
-        let quotas = ExpectedQuotas::read(&self.shared.database).await;
-        self.set_expected(ExpectedKeys::new(components), quotas);
-        self.expected_rules = Some(trued_db::branch_rules::version(&self.shared.database).await?);
-        Ok(())
+        if self.expected.refresh_keys_and_quotas(&self.shared.database, components).await {
+            self.poll_online_agents_now();
+        }
+        self.expected.refresh_rules(&self.shared.database).await
     }
 
-    /// Polls online agents early when the keys or quotas change, so that the change does not wait
-    /// for the heartbeat interval. The other agents are polled more often anyway.
-    fn set_expected(&mut self, keys: ExpectedKeys, quotas: Option<ExpectedQuotas>) {
-        if self.expected_keys == keys && self.expected_quotas == quotas {
-            return;
-        }
-        self.expected_keys = keys;
-        self.expected_quotas = quotas;
+    /// Keeps a change from waiting for the heartbeat interval. The other agents are polled more
+    /// often anyway.
+    fn poll_online_agents_now(&mut self) {
         let now = Instant::now();
         for monitored in self.monitored.values_mut() {
             if monitored.detector.health == Health::Online {
@@ -223,8 +206,7 @@ impl HeartbeatMonitor {
                 status: None,
                 in_flight: false,
                 poll_at: Instant::now(),
-                comparing: None,
-                quarantine_listed_at: None,
+                comparisons: ComparisonHistory::default(),
                 problem: None,
                 traffic: TrafficCursor::default(),
                 accepting: None,
@@ -342,33 +324,15 @@ impl HeartbeatMonitor {
     /// slow agent does not delay the others.
     fn start_agent_calls(&mut self, id: FileserverId, status: &AgentStatus) {
         let Some(monitored) = self.monitored.get(&id) else { return };
-        if self.expected_keys.needs_update(&monitored.row.name, status) {
-            let distributor = self.distributor.clone();
-            let target = monitored.row.endpoint();
-            let status = status.clone();
-            self.agent_updates.spawn(async move { distributor.update(&target, &status).await });
-        }
+        let updates = &mut self.agent_updates;
+        self.expected.start_updates(&self.distributor, &monitored.row, status, updates);
         if self.is_leader {
             self.traffic.collect(&monitored.row, &monitored.traffic, status);
         }
         if self.is_leader && status.catching_up {
             let db = self.shared.database.clone();
-            let agents = self.shared.agents.clone();
+            let agents = self.agents.clone();
             self.agent_updates.spawn(readiness::report(db, agents, &monitored.row, status));
-        }
-        if let Some(quotas) = &self.expected_quotas
-            && quotas.needs_update(status)
-        {
-            let agents = self.shared.agents.clone();
-            let target = monitored.row.endpoint();
-            self.agent_updates.spawn(quotas.clone().send(agents, target));
-        }
-        let reported = status.branch_rules_version;
-        if self.expected_rules.is_some_and(|expected| expected != reported) {
-            let db = self.shared.database.clone();
-            let agents = self.shared.agents.clone();
-            let target = monitored.row.endpoint();
-            self.agent_updates.spawn(branch_rules::reconcile(db, agents, target, reported));
         }
     }
 
@@ -388,7 +352,7 @@ impl HeartbeatMonitor {
             .await?;
         fileservers::record_status(&self.shared.database, id, &status, now).await?;
         if let Some(saturation) = &status.saturation {
-            components::record_saturation(&self.shared.database, &row.name, saturation).await?;
+            saturation::record(&self.shared.database, &row.name, saturation).await?;
         }
 
         if status.disk_state != row.disk_state {
@@ -403,7 +367,9 @@ impl HeartbeatMonitor {
         if empty_since.is_some() {
             self.start_acceptance(id);
         }
-        self.start_comparison(id);
+        if let Some(monitored) = self.monitored.get_mut(&id) {
+            self.comparisons.start(monitored);
+        }
         self.write_sample(id, now).await
     }
 
@@ -480,61 +446,6 @@ impl HeartbeatMonitor {
         row.counts_for_replication = assessment.counts;
         row.empty_since = assessment.empty_since;
         Ok(())
-    }
-
-    /// Starts a comparison if the agent has restarted, its inventory has changed, or a quarantine
-    /// listing is due.
-    fn start_comparison(&mut self, id: FileserverId) {
-        if self.comparisons.len() >= MAX_COMPARISONS {
-            if !self.waiting.contains(&id) {
-                self.waiting.push_back(id);
-            }
-            return;
-        }
-        let Some(monitored) = self.monitored.get_mut(&id) else { return };
-        if monitored.comparing.as_ref().is_some_and(|task| !task.is_finished()) {
-            return;
-        }
-
-        let Some(status) = &monitored.status else { return };
-        let ready = status.inventory_complete && monitored.row.empty_since.is_none();
-        let is_full =
-            InventoryState::of(&monitored.row, Some(status)) == InventoryState::Uncompared;
-        let changed = status.inventory_generation > monitored.row.inventory_generation;
-        let list_quarantine = is_full
-            || monitored
-                .quarantine_listed_at
-                .is_none_or(|at| at.elapsed() >= QUARANTINE_LIST_INTERVAL);
-        if !ready || !(is_full || changed || list_quarantine) {
-            return;
-        }
-
-        if list_quarantine {
-            monitored.quarantine_listed_at = Some(Instant::now());
-        }
-        let since = if is_full { None } else { Some(monitored.row.inventory_generation) };
-        let shared = Arc::clone(&self.shared);
-        let target = monitored.row.endpoint();
-        let start_id = status.start_id.clone();
-        let task = self.comparisons.spawn(async move {
-            if list_quarantine {
-                quarantine::sync(&shared, id, &target).await;
-            }
-            let db = &shared.database;
-            let result =
-                inventory::compare(db, &shared.agents, id, &target, &start_id, since).await;
-            (id, result)
-        });
-        monitored.comparing = Some(task);
-    }
-
-    /// Starts queued comparisons while slots are free.
-    fn start_queued_comparisons(&mut self) {
-        while self.comparisons.len() < MAX_COMPARISONS
-            && let Some(id) = self.waiting.pop_front()
-        {
-            self.start_comparison(id);
-        }
     }
 
     /// Handles a finished comparison, after which the fileserver may count again.

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use trued_model::event::{FleetEventKind, GoalFilter, GoalPattern};
+use trued_model::event::{EventQueue, FleetEventKind, GoalFilter, GoalPattern};
 use trued_model::goal::Severity;
 use trued_model::settings::format::{
     count, duration, http_url, list, parsed, path, positive_duration, schedule,
@@ -39,10 +39,9 @@ settings_section! {
         /// before each evaluation and dispatch round, and workers before each attempt.
         #[format(positive_duration())]
         poll_interval: Duration = Duration::from_secs(5),
-
-        /// Built-in goals that one controller evaluates concurrently. Your own goals have four
-        /// further slots. Each evaluation uses its own database session.
-        #[format(count(1..=64))]
+    }
+    internal {
+        /// Built-in goals that one controller evaluates concurrently, each in its own session.
         concurrency: usize = 4,
     }
 }
@@ -114,11 +113,9 @@ settings_section! {
         /// each goal that uses candidates, and covers 38 million in half a day.
         #[format(count(0..=10_000_000))]
         batch_size: i64 = 100_000,
-
-        /// How long each background scan batch stays active. Must be at least the longest
-        /// evaluation interval of the goals that use candidates, so that each goal sees every
-        /// batch.
-        #[format(positive_duration())]
+    }
+    internal {
+        /// Least time for which a batch stays active.
         interval: Duration = Duration::from_mins(2),
     }
 }
@@ -127,26 +124,11 @@ settings_section! {
     /// The `[retention]` section.
     #[derive(Copy)]
     pub struct RetentionSettings {
-        /// Retention of closed findings. The default keeps a quarter of a year of each repository's
-        /// history.
+        /// Retention of finished attempts and closed findings. At least two hours are always kept,
+        /// because limits depend on the last hour. Evaluations are kept for at most 30 days, and
+        /// successful checks, repacks and backups for at most 3 days.
         #[format(duration())]
-        findings: Duration = 90 * DAY,
-
-        /// Retention of finished attempts and their findings. At least two hours are always kept,
-        /// because limits depend on the last hour.
-        #[format(duration())]
-        attempts: Duration = 90 * DAY,
-
-        /// Retention of successful verify, scrub, repack and backup attempts and the findings that
-        /// they closed. These are most of a large fleet's history, and each replica's row also
-        /// records its last check. At least two hours are always kept.
-        #[format(duration())]
-        maintenance: Duration = 3 * DAY,
-
-        /// Retention of evaluations. Twenty goals evaluated every two minutes produce 430,000 rows
-        /// in 30 days. A constantly triggered goal adds up to one row per second.
-        #[format(duration())]
-        evaluations: Duration = 30 * DAY,
+        history: Duration = 90 * DAY,
 
         /// Retention of the audit log. The default is a year, plus a month to review it.
         #[format(duration())]
@@ -175,11 +157,10 @@ settings_section! {
         #[format(path())]
         secret_file: PathBuf = PathBuf::new(),
 
-        /// Kinds of event to deliver. Empty means the default, which omits `push` because pushes
-        /// would flood a chat channel. Push events have their own payload, and are stored and
-        /// retried until they are delivered (`docs/how-to/notify-ci-of-pushes.md`).
+        /// Kinds of event to deliver. Empty means the default, which omits `push`,
+        /// `repository-created` and `repository-removed`, because they would flood a chat channel.
         #[format(list("event kinds", parsed("an event kind")))]
-        events: Vec<FleetEventKind> = all_events_except_pushes(),
+        events: Vec<FleetEventKind> = default_events(),
 
         /// Goals whose events to deliver: names, or prefixes such as `team-*`. Empty means all.
         /// Events without a goal are always delivered.
@@ -205,8 +186,12 @@ impl WebhookSettings {
     }
 }
 
-fn all_events_except_pushes() -> Vec<FleetEventKind> {
-    FleetEventKind::ALL.iter().copied().filter(|kind| *kind != FleetEventKind::Push).collect()
+fn default_events() -> Vec<FleetEventKind> {
+    FleetEventKind::ALL
+        .iter()
+        .copied()
+        .filter(|kind| kind.queue() != EventQueue::Repository)
+        .collect()
 }
 
 fn hide_path(url: &str) -> String {

@@ -9,14 +9,16 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::instrument::WithSubscriber as _;
 use tracing::subscriber::NoSubscriber;
+use trued_db::Database;
 use trued_db::error::format_chain;
+use trued_db::policy::fleet_settings;
+use trued_db::reconcile::programs;
 use trued_db::report::availability::{self, Loss};
 use trued_db::simulation::{SimulationDatabase, Snapshot};
-use trued_db::{Database, fileservers, fleet_settings, programs};
+use trued_db::topology::fileservers;
 use trued_goals::session::GoalEvaluator;
 use trued_model::simulation::{Scenario, SimulationError, SimulationReport};
 use trued_revisions::Definitions;
-use trued_rpc::AgentClient;
 
 use crate::ControllerSettings;
 use change::Change;
@@ -44,8 +46,6 @@ pub struct Simulator {
     database: Database,
     evaluator: GoalEvaluator,
     settings: ControllerSettings,
-    /// Never called. A controller's context requires one.
-    agents: AgentClient,
     /// Number of repositories above which a sample is simulated.
     pub max_repositories: u64,
 }
@@ -55,11 +55,10 @@ impl Simulator {
         database: Database,
         evaluator: GoalEvaluator,
         mut settings: ControllerSettings,
-        agents: AgentClient,
     ) -> Self {
         // The scan finds only what the candidates miss by accident, and costs every evaluation.
         settings.background_scan.batch_size = 0;
-        Self { database, evaluator, settings, agents, max_repositories: 3_000 }
+        Self { database, evaluator, settings, max_repositories: 3_000 }
     }
 
     /// Returns the difference that `proposed` and `scenario` make. Only reads the fleet's database.

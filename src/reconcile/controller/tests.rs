@@ -4,10 +4,12 @@ use super::testing::{ControllerFixture, fast_settings, fast_settings_with_grace,
 use super::{ControllerSettings, HeartbeatSettings, RetentionSettings};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
-use trued_db::pushes::{self, OpenOutcome, OpenPushRequest, PushEntry, PushHandle};
+use trued_db::reconcile::{attempts, goals};
 use trued_db::scratch::ScratchDatabase;
+use trued_db::serving::pushes::{self, OpenOutcome, OpenPushRequest, PushEntry, PushHandle};
+use trued_db::storage::repositories;
 use trued_db::testing::exceptions;
-use trued_db::{attempts, fileservers, findings, goals, repositories};
+use trued_db::topology::fileservers;
 use trued_model::ByteSize;
 use trued_model::checksum::Checksum;
 use trued_model::fleet::Health;
@@ -128,7 +130,7 @@ on_each_engine! {
             })
             .await;
         assert!(attempts::live(fixture.db()).await.unwrap().is_empty());
-        let deferral = findings::for_repository(fixture.db(), RepositoryId(1))
+        let deferral = trued_db::testing::findings_of(fixture.db(), RepositoryId(1))
             .await
             .unwrap()
             .remove(0)

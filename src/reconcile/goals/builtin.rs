@@ -65,6 +65,11 @@ files!(
     "zones-differ",
 );
 
+/// Whether this binary ships a goal of this name.
+pub fn contains(goal: &str) -> bool {
+    FILES.iter().any(|(file, _)| file.strip_suffix(".sql") == Some(goal))
+}
+
 /// Parses the built-in goals for one engine.
 pub fn builtin_goals(engine: SqlEngine) -> Result<Vec<Goal>, GoalFileError> {
     FILES.iter().map(|(name, text)| Goal::parse(Path::new(name), text, engine)).collect()

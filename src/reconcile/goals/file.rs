@@ -14,7 +14,6 @@ use trued_model::finding::{Deferral, STALLED_AFTER};
 use trued_model::goal::{GoalEvent, GoalMode, Severity, SubjectKind};
 use trued_model::id::FileserverId;
 use trued_model::placement::RuleResult;
-use trued_model::window::Window;
 
 use super::diagnostic::{Diagnostic, GoalFileError};
 use super::header::{self, is_valid_param_name};
@@ -23,6 +22,7 @@ use super::sql::{self, GoalQuery};
 use super::sqlstate::{HEADER, LIMIT, SYNTAX};
 use super::value::{ParamValue, humanize};
 use super::{SqlEngine, contract};
+use crate::window::Window;
 
 pub use batch::{Batch, SortKey};
 pub use breaker::BreakerSetting;

@@ -24,6 +24,7 @@ pub mod template;
 pub mod token;
 pub mod triggers;
 pub mod value;
+pub mod window;
 
 pub use file::{Budget, Goal};
 

@@ -5,13 +5,13 @@ use std::str::FromStr;
 
 use trued_model::cron::{self, CronError};
 use trued_model::goal::GoalMode;
-use trued_model::window::{Window, WindowError};
 
 use super::Goal;
 use super::diagnostic::nearest;
 use super::file::BreakerSetting;
 use super::header;
 use super::value::{DURATION_SYNTAX, ParamValue, Unit, ValueError};
+use crate::window::{Window, WindowError};
 
 /// Keys that can be overridden, in addition to `param.<name>`.
 pub const OVERRIDABLE_KEYS: [&str; 4] = ["mode", "schedule", "window", "breaker"];

@@ -33,8 +33,7 @@ pub fn default() -> Option<Schedule> {
 
 /// Returns the timeout of a goal whose file sets none.
 pub fn default_timeout(goal: &str) -> Duration {
-    let is_builtin = builtin::FILES.iter().any(|(file, _)| file.strip_suffix(".sql") == Some(goal));
-    if is_builtin { BUILTIN_TIMEOUT } else { DEFAULT_TIMEOUT }
+    if builtin::contains(goal) { BUILTIN_TIMEOUT } else { DEFAULT_TIMEOUT }
 }
 
 /// The next evaluation time of a goal.
@@ -114,7 +113,7 @@ fn stagger_delay(period: Duration) -> Duration {
 }
 
 /// Returns the interval between the next two scheduled times, or zero if there are fewer.
-fn schedule_period(schedule: &Schedule, now: Timestamp) -> Duration {
+pub fn schedule_period(schedule: &Schedule, now: Timestamp) -> Duration {
     let mut times =
         schedule.after(&to_datetime(now)).map(|at| Timestamp::from_millis(at.timestamp_millis()));
     let Some(first) = times.next() else { return Duration::ZERO };

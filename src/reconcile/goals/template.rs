@@ -61,7 +61,9 @@ SELECT {columns}
         );
         Some(Self {
             goal,
-            fixture: format!("# Run these cases with `trued goal test {name}`.\n{cases}"),
+            fixture: format!(
+                "# Run these cases with `trued goal check --fixtures {name}`.\n{cases}"
+            ),
         })
     }
 }

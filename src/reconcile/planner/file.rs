@@ -2,13 +2,14 @@
 
 mod parse;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use trued_model::ByteSize;
 use trued_model::backoff::Backoff;
 use trued_model::goal::SubjectKind;
-use trued_model::step::Step;
+use trued_model::step::{Purpose, ShiftKind, Step};
 
 /// A repair definition.
 #[derive(Debug, Clone, PartialEq)]
@@ -131,8 +132,17 @@ impl Repair {
 
     /// Returns whether the repair only changes where a repository is stored, as opposed to adding
     /// a missing replica. Such a repair can always wait.
-    pub const fn is_relocation(&self) -> bool {
-        matches!(self.step, Step::Move) || self.spread
+    pub fn is_relocation(&self) -> bool {
+        self.step.shift() == Some(ShiftKind::Move) || self.spread
+    }
+
+    pub fn restores_redundancy(&self) -> bool {
+        self.step.properties().purpose == Purpose::Redundancy && !self.is_relocation()
+    }
+
+    /// Returns whether the repair can delete data. `harmless` names the programs that cannot.
+    pub fn can_delete(&self, harmless: &BTreeSet<String>) -> bool {
+        self.step.may_delete() && self.program.as_ref().is_none_or(|name| !harmless.contains(name))
     }
 
     pub fn applies_to(&self, subject: SubjectKind) -> bool {

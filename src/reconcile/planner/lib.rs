@@ -11,6 +11,7 @@ pub mod feasibility;
 pub mod file;
 pub mod library;
 pub mod limits;
+pub mod per_id;
 pub mod placement;
 pub mod plan;
 pub mod safety;

@@ -35,37 +35,37 @@ fn saturating_u32(value: i64) -> u32 {
 /// All limit keys, in file order.
 static LIMIT_KEYS: [LimitKey; 6] = [
     LimitKey {
-        name: "in_flight",
+        name: LimitKey::IN_FLIGHT,
         bounds: 1..=100_000,
         get: |throttle| throttle.in_flight.into(),
         set: |throttle, value| throttle.in_flight = saturating_u32(value),
     },
     LimitKey {
-        name: "per_fileserver",
+        name: LimitKey::PER_FILESERVER,
         bounds: 1..=1_000,
         get: |throttle| throttle.per_fileserver.into(),
         set: |throttle, value| throttle.per_fileserver = saturating_u32(value),
     },
     LimitKey {
-        name: "per_rack",
+        name: LimitKey::PER_RACK,
         bounds: 1..=10_000,
         get: |throttle| throttle.per_rack.into(),
         set: |throttle, value| throttle.per_rack = saturating_u32(value),
     },
     LimitKey {
-        name: "starts_per_minute",
+        name: LimitKey::STARTS_PER_MINUTE,
         bounds: 1..=1_000_000,
         get: |throttle| throttle.starts_per_minute.into(),
         set: |throttle, value| throttle.starts_per_minute = saturating_u32(value),
     },
     LimitKey {
-        name: "bytes_per_second",
+        name: LimitKey::BYTES_PER_SECOND,
         bounds: SIZE_RANGE,
         get: |throttle| throttle.bytes_per_second,
         set: |throttle, value| throttle.bytes_per_second = value,
     },
     LimitKey {
-        name: "bytes_per_fileserver",
+        name: LimitKey::BYTES_PER_FILESERVER,
         bounds: SIZE_RANGE,
         get: |throttle| throttle.bytes_per_fileserver.as_i64(),
         set: |throttle, value| throttle.bytes_per_fileserver = ByteSize::from_i64(value),
@@ -73,6 +73,13 @@ static LIMIT_KEYS: [LimitKey; 6] = [
 ];
 
 impl LimitKey {
+    pub const IN_FLIGHT: &str = "in_flight";
+    pub const PER_FILESERVER: &str = "per_fileserver";
+    pub const PER_RACK: &str = "per_rack";
+    pub const STARTS_PER_MINUTE: &str = "starts_per_minute";
+    pub const BYTES_PER_SECOND: &str = "bytes_per_second";
+    pub const BYTES_PER_FILESERVER: &str = "bytes_per_fileserver";
+
     /// Returns the allowed values of a key. An unknown key allows any non-negative value.
     pub fn bounds_of(name: &str) -> RangeInclusive<i64> {
         LIMIT_KEYS
@@ -96,6 +103,11 @@ impl LimitKey {
             format!("{} to {}", self.bounds.start(), self.bounds.end())
         }
     }
+}
+
+/// Returns the name of one of a repair's limits.
+pub fn limit_name(repair: &str, key: &str) -> String {
+    format!("{repair}.{key}")
 }
 
 /// The limit that a name refers to.
@@ -170,7 +182,7 @@ impl<'a> LimitOverrides<'a> {
     pub fn all(&self) -> Vec<EffectiveLimit> {
         let mut names = vec![FLEET_IN_FLIGHT.to_owned()];
         for repair in self.repairs.by_name.values() {
-            names.extend(LIMIT_KEYS.iter().map(|key| format!("{}.{}", repair.name, key.name)));
+            names.extend(LIMIT_KEYS.iter().map(|key| limit_name(&repair.name, key.name)));
         }
         names.iter().filter_map(|name| self.effective(name)).collect()
     }

@@ -100,7 +100,7 @@ fn plan_repository_wide(
 /// attempt nor fences it with a new epoch.
 fn plan_notify(repair: &Repair) -> Plan {
     Plan {
-        step: Step::Notify,
+        step: repair.step,
         repository_id: None,
         source_id: None,
         destination_id: None,

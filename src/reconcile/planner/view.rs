@@ -5,12 +5,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::per_id::PerId;
 use trued_model::ByteSize;
 use trued_model::base::{BaseId, SharedBase};
 use trued_model::finding::Deferral;
 use trued_model::fleet::{Fileserver, Health, Replica, ReplicaState, Repository};
 use trued_model::id::{FileserverId, FindingId, RepositoryId};
-use trued_model::per_id::PerId;
 use trued_model::placement::{RuleResult, Shift};
 
 /// The fleet snapshot for one dispatch round.

@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio::sync::{Mutex, watch};
-use trued_db::{Database, Engine, Result, revisions};
+use trued_db::reconcile::revisions;
+use trued_db::{Database, Engine, Result};
 use trued_goals::SqlEngine;
 
 use crate::Definitions;

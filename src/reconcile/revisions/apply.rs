@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use trued_db::goals::GoalRegistration;
-use trued_db::revisions::{self, NewRevision};
-use trued_db::{Database, DatabaseError, fleet_settings};
+use trued_db::policy::fleet_settings;
+use trued_db::reconcile::goals::GoalRegistration;
+use trued_db::reconcile::revisions::{self, NewRevision};
+use trued_db::{Database, DatabaseError};
 use trued_goals::file::digest;
 use trued_goals::overrides::effective_digest;
 use trued_model::revision::{DefinitionFiles, POLICY_FILE, Revision, RevisionFiles};

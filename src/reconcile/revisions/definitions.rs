@@ -39,7 +39,7 @@ impl Definitions {
     /// Whether the goal's findings stay open by design: it has no repair, or only notifies.
     pub fn only_reports(&self, goal: &Goal) -> bool {
         goal.repair.as_deref().is_none_or(|name| {
-            self.repairs.get(name).is_some_and(|repair| repair.step == Step::Notify)
+            self.repairs.get(name).is_some_and(|repair| repair.step.only_reports())
         })
     }
 
@@ -131,9 +131,7 @@ impl Definitions {
 /// database late, so an immediate evaluation would count the attempt as ineffective.
 fn allow_for_late_effect(goal: &mut Goal, repairs: &RepairSet) {
     let step = goal.repair.as_deref().and_then(|name| repairs.get(name)).map(|repair| repair.step);
-    if matches!(step, Some(Step::Exec | Step::Notify))
-        && header::value(&goal.text, "triggers").is_none()
-    {
+    if step.is_some_and(Step::delegates) && header::value(&goal.text, "triggers").is_none() {
         goal.triggers.retain(|event| *event != GoalEvent::RepairFinished);
     }
 }

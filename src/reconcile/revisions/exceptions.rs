@@ -13,7 +13,7 @@ use crate::healing::risk_of_stopping;
 impl Definitions {
     /// Returns the lasting limits, overridden by the result of [`Self::temporary_limits`].
     pub fn limits<'a>(&'a self, overrides: &'a [(String, i64)]) -> LimitOverrides<'a> {
-        let in_flight = self.policy.limits.in_flight;
+        let in_flight = self.policy.fleet_in_flight;
         LimitOverrides { repairs: &self.repairs, in_flight, overrides }
     }
 

@@ -80,7 +80,11 @@ async fn run(goal: &Goal, text: &str) -> Result<(), Box<dyn Error + Send + Sync>
             return Err(format!("the case {:?} is too large", case.name).into());
         }
         if fixture::run(&mut writer, &evaluator, goal, case).await?.is_some() {
-            return Err(format!("the case {:?} fails; see `trued goal test`", case.name).into());
+            return Err(format!(
+                "the case {:?} fails; see `trued goal check --fixtures`",
+                case.name
+            )
+            .into());
         }
     }
     Ok(())

@@ -91,11 +91,8 @@ impl Proposal {
             return Some("a storage limit");
         }
         let repair = self.current.repair_of(goal)?;
-        let deletes = match (repair.step, &repair.program) {
-            (_, Some(program)) => !self.harmless_programs.contains(program),
-            (Step::SetReplication, None) => goal.budget.declares_destruction(),
-            (step, None) => step.properties().is_destructive,
-        };
+        let only_raises = repair.step.sets_factor() && !goal.budget.declares_destruction();
+        let deletes = repair.can_delete(&self.harmless_programs) && !only_raises;
         deletes.then_some("a goal that can delete")
     }
 

@@ -11,7 +11,7 @@ use trued_goals::value::{ParamValue, duration};
 use trued_goals::{Goal, SqlEngine, header};
 use trued_model::Millis;
 use trued_model::revision::{DefinitionFiles, RevisionFiles, Risk, RiskKind};
-use trued_model::step::Step;
+use trued_model::step::{Purpose, Step};
 
 use crate::Definitions;
 use crate::meaning::same_logic;
@@ -51,12 +51,14 @@ pub(crate) fn risks(current: &Definitions, proposed: &Definitions) -> Vec<Risk> 
 /// Returns whether the goal heals or backs up, whatever its mode. This also applies to exceptions.
 pub(crate) fn risk_of_stopping(definitions: &Definitions, goal: &Goal) -> Option<RiskKind> {
     let step = definitions.repairs.get(goal.repair.as_deref()?)?.step;
-    if matches!(step, Step::BackUp | Step::VerifyBackup) {
-        return Some(RiskKind::StopsBackups);
+    match step.properties().purpose {
+        Purpose::Redundancy
+        | Purpose::Availability
+        | Purpose::Consistency
+        | Purpose::Prevention => (goal.kind == GoalKind::Plain).then_some(RiskKind::StopsHealing),
+        Purpose::Backup => Some(RiskKind::StopsBackups),
+        Purpose::Cleanup | Purpose::Policy => None,
     }
-    // Scrubs find the damage that other goals repair, and moves restore a write quorum.
-    let heals = step.heals() || matches!(step, Step::Scrub | Step::ScrubLfs | Step::Move);
-    (heals && goal.kind == GoalKind::Plain).then_some(RiskKind::StopsHealing)
 }
 
 /// Returns how `goal` is weaker than its `original`. Each item completes a sentence about it.

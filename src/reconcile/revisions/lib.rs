@@ -36,7 +36,6 @@ pub use apply::{
 pub use definitions::Definitions;
 pub use directory::{DirectoryError, read_directory, read_subdirectories, write_directory};
 pub use files::{builtin_files, changes, effective_files};
-pub use policy::{
-    FleetLimits, Policy, ROUTING_RULES, SetError, effective_values, set_values, tuned_paths,
-};
+pub use policy::{Policy, ROUTING_RULES, SetError, effective_values, set_values, tuned_paths};
+pub use preview::{Lowered, count_lowered};
 pub use review::{Proposal, review};

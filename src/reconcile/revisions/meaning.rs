@@ -88,7 +88,7 @@ impl Definitions {
     pub(crate) fn acts_as_before(&self, goal: &Goal, before: &Self) -> bool {
         let Some(old) = before.goals.get(&goal.name) else { return false };
         let may_lower_further = self.policy.replication.minimum < before.policy.replication.minimum
-            && self.repair_of(goal).is_some_and(|repair| repair.step == Step::SetReplication);
+            && self.repair_of(goal).is_some_and(|repair| repair.step.sets_factor());
         same_rows(old, goal)
             && old.mode == goal.mode
             && old.circuit_breaker == goal.circuit_breaker

@@ -37,12 +37,13 @@ const MINIMUM_FACTOR: &str = "replication.minimum";
 pub const ROUTING_RULES: &str = "routing.rules";
 
 /// What `policy.toml` says, with defaults for the fleet's values.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Policy {
     /// The valid entries, by dotted key.
     pub values: BTreeMap<String, String>,
     pub replication: ReplicationPolicy,
-    pub limits: FleetLimits,
+    /// Maximum queued and running attempts.
+    pub fleet_in_flight: u32,
     /// The text of the routing rules.
     pub routing: String,
 }
@@ -58,16 +59,14 @@ impl Policy {
     }
 }
 
-/// The limits that belong to no repair.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct FleetLimits {
-    /// Maximum queued and running attempts.
-    pub in_flight: u32,
-}
-
-impl Default for FleetLimits {
+impl Default for Policy {
     fn default() -> Self {
-        Self { in_flight: 2_000 }
+        Self {
+            values: BTreeMap::new(),
+            replication: ReplicationPolicy::default(),
+            fleet_in_flight: 2_000,
+            routing: String::new(),
+        }
     }
 }
 
@@ -231,7 +230,7 @@ impl Definitions {
         let changed = LimitOverrides { overrides: &[(name.to_owned(), value)], ..limits };
         let in_flight = changed.fleet_in_flight();
         self.repairs = Arc::new(changed.repairs());
-        self.policy.limits.in_flight = in_flight;
+        self.policy.fleet_in_flight = in_flight;
         Ok(())
     }
 

@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::time::Duration;
 
 use tokio::sync::mpsc;
-use trued_db::{Database, Result, programs, repositories};
+use trued_db::reconcile::programs;
+use trued_db::storage::repositories;
+use trued_db::{Database, Result};
 use trued_goals::Goal;
 use trued_goals::file::Budget;
 use trued_goals::session::{EvaluationSummary, GoalEvaluator};
@@ -12,7 +14,7 @@ use trued_model::finding::{DUPLICATE_SUBJECT_HINT, Subject, Violation, desired_r
 use trued_model::humanize::format_count;
 use trued_model::id::RepositoryId;
 use trued_model::revision::{ChangeReview, DestructiveEffect, GoalPreview};
-use trued_model::step::Step;
+use trued_model::step::Impact;
 use trued_model::storage_limit::REFUSES_GROWTH;
 use trued_planner::Repair;
 
@@ -134,7 +136,8 @@ async fn preview_timeout(db: &Database, goal: &Goal) -> Result<Duration> {
     if trued_goals::header::value(&goal.text, "timeout").is_some() {
         return Ok(goal.timeout);
     }
-    let repositories = trued_db::circuit_breakers::counter_value(db, "repositories").await?;
+    let repositories =
+        trued_db::reconcile::circuit_breakers::counter_value(db, "repositories").await?;
     let millions = u32::try_from(repositories / 1_000_000).unwrap_or_default();
     Ok(goal.timeout.min(BASE_TIMEOUT + TIMEOUT_PER_MILLION * millions))
 }
@@ -167,13 +170,18 @@ async fn destructive_effect(
     rows: &Rows,
 ) -> Result<Option<DestructiveEffect>> {
     let mut subjects = rows.subjects.len() as u64;
-    let description = match (repair.step, &repair.program) {
-        (_, Some(program)) if programs::harmless(db).await?.contains(program) => return Ok(None),
-        (_, Some(program)) => format!("runs the program {program}"),
-        (Step::SetReplication, None) => {
+    let description = match repair.step.properties().impact {
+        Impact::Deletes(description) => description.to_owned(),
+        Impact::RunsProgram => {
+            if !repair.can_delete(&programs::harmless(db).await?) {
+                return Ok(None);
+            }
+            format!("runs the program {}", repair.program.as_deref().unwrap_or_default())
+        }
+        Impact::SetsFactor => {
             let minimum = definitions.policy.replication.minimum;
             let lowered = count_lowered(db, &rows.desired_factors, minimum).await?;
-            if lowered.allowed + lowered.blocked == 0 && !goal.budget.declares_destruction() {
+            if lowered.to_confirm(goal).is_none() {
                 if goal.budget == Budget::Default {
                     let message = format!(
                         "the goal lowers no replication factor now, so it is not confirmed and a \
@@ -196,31 +204,33 @@ async fn destructive_effect(
             subjects = lowered.allowed;
             "lowers replication factors".to_owned()
         }
-        (Step::RemoveRepository, None) => "removes repositories".to_owned(),
-        (Step::Remove, None) => "removes replicas".to_owned(),
-        (Step::Purge, None) => "deletes replicas".to_owned(),
-        (Step::PurgeUnreachable, None) => "deletes unreachable objects".to_owned(),
-        (Step::ExpireBackups, None) => "deletes backups".to_owned(),
-        (step, None) if step.properties().is_destructive => format!("runs the step {step}"),
-        (_, None) if goal.is_strict && subjects > 0 => {
+        Impact::KeepsData | Impact::Reports if goal.is_strict && subjects > 0 => {
             let description = "deletes the old copies of the replicas that it moves".to_owned();
             return Ok(Some(DestructiveEffect { description, subjects, daily_budget: None }));
         }
-        (_, None) => return Ok(None),
+        Impact::KeepsData | Impact::Reports => return Ok(None),
     };
     let daily_budget = goal.budget.per_day().filter(|_| !definitions.is_shipped(&goal.name));
     Ok(Some(DestructiveEffect { description, subjects, daily_budget }))
 }
 
 /// Counts of the rows that ask for a lower replication factor.
-#[derive(Default)]
-struct Lowered {
+#[derive(Debug, Default)]
+pub struct Lowered {
     allowed: u64,
     /// Rows below the fleet's minimum. An allowance for them would be spent on other subjects.
     blocked: u64,
 }
 
-async fn count_lowered(
+impl Lowered {
+    /// Returns the number that an operator confirms, or `None` if the goal only raises factors.
+    pub fn to_confirm(&self, goal: &Goal) -> Option<u64> {
+        let lowers = self.allowed + self.blocked > 0 || goal.budget.declares_destruction();
+        lowers.then_some(self.allowed)
+    }
+}
+
+pub async fn count_lowered(
     db: &Database,
     desired: &BTreeMap<RepositoryId, u32>,
     minimum: u32,

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use trued_db::{Database, Result, programs};
+use trued_db::reconcile::programs;
+use trued_db::{Database, Result};
 use trued_goals::session::GoalEvaluator;
 use trued_goals::{Goal, library, lint};
 use trued_model::goal::GoalMode;
@@ -136,7 +137,7 @@ async fn validate(
         }
     }
     if let Some(program) = proposed.repair_of(goal).and_then(|repair| repair.program.as_ref())
-        && !programs::known(db).await?.contains(program)
+        && !programs::all(db).await?.contains_key(program)
     {
         let message = format!("no worker has [programs.{program}] in its configuration");
         review.warnings.push(goal.format_error(goal.text.find("repair:").unwrap_or(0), message));

@@ -2,7 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use trued_db::{Database, Result, fileservers, repositories};
+use trued_db::storage::repositories;
+use trued_db::topology::fileservers;
+use trued_db::{Database, Result};
 use trued_goals::Goal;
 use trued_goals::session::{ForbiddenPlacements, GoalEvaluator};
 use trued_model::ByteSize;

@@ -2,7 +2,8 @@
 
 #![allow(clippy::expect_used, reason = "test support")]
 
-use trued_db::{Database, revisions};
+use trued_db::Database;
+use trued_db::reconcile::revisions;
 use trued_model::revision::{DefinitionFiles, RevisionFiles};
 
 use crate::apply::new_revision;

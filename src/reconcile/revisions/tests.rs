@@ -1,8 +1,12 @@
 //! Tests of reviewing and applying changes, on each available engine.
 
+use trued_db::Database;
+use trued_db::policy::fleet_settings;
+use trued_db::reconcile::{goals, revisions};
 use trued_db::scratch::ScratchDatabase;
+use trued_db::storage::repositories;
 use trued_db::testing::{query, scratch_databases};
-use trued_db::{Database, fileservers, fleet_settings, goals, repositories, revisions};
+use trued_db::topology::fileservers;
 use trued_goals::SqlEngine;
 use trued_goals::session::GoalEvaluator;
 use trued_model::ByteSize;

@@ -1,8 +1,7 @@
 //! Warnings about a goal's maintenance window, or about a schedule that stands in for one.
 
 use trued_goals::Goal;
-use trued_model::step::Step;
-use trued_model::window::resembles_window;
+use trued_goals::window::resembles_window;
 
 use crate::Definitions;
 
@@ -12,15 +11,12 @@ pub(crate) fn warning(definitions: &Definitions, goal: &Goal) -> Option<String> 
     let repair = goal.repair.as_deref().and_then(|repair| definitions.repairs.get(repair));
     match (&goal.window, repair) {
         (Some(_), None) => Some(format!("goal {name} has no repair, so its window has no effect")),
-        (Some(window), Some(repair)) => {
-            let copies = matches!(repair.step, Step::Replicate | Step::Resync);
-            (copies && !repair.is_relocation()).then(|| {
-                format!(
-                    "goal {name} restores redundancy, so repositories stay degraded until its \
+        (Some(window), Some(repair)) => repair.restores_redundancy().then(|| {
+            format!(
+                "goal {name} restores redundancy, so repositories stay degraded until its \
                      window, {window}"
-                )
-            })
-        }
+            )
+        }),
         (None, Some(_)) if goal.schedule.as_ref().is_some_and(resembles_window) => Some(format!(
             "the schedule of goal {name} limits only evaluations, so its repairs can start at any \
              time; to confine them, set a window such as `01:00-05:00 Europe/Berlin`"

@@ -2,7 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use trued_db::{Database, Result, fileservers, repositories};
+use trued_db::storage::repositories;
+use trued_db::topology::fileservers;
+use trued_db::{Database, Result};
 use trued_goals::Goal;
 use trued_goals::session::GoalEvaluator;
 use trued_model::fleet::{Intent, ReplicaState};

@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 use trued_db::Database;
-use trued_db::pushes::{self, barrier};
+use trued_db::serving::pushes::{self, barrier};
 use trued_model::id::RepositoryId;
 use trued_model::{Millis, Timestamp};
 

@@ -3,9 +3,10 @@
 
 use std::time::Duration;
 
-use trued_db::{
-    attempts, fileservers, findings, inventory, maintenance, pushes, replicas, repositories,
-};
+use trued_db::reconcile::{attempts, findings};
+use trued_db::serving::pushes;
+use trued_db::storage::{inventory, maintenance, replicas, repositories};
+use trued_db::topology::fileservers;
 use trued_model::ByteSize;
 use trued_model::attempt::{Attempt, AttemptEvent, AttemptOutcome};
 use trued_model::backoff::Backoff;
@@ -106,7 +107,7 @@ impl Worker {
         {
             self.flag_source(repository, source, suspicion).await;
         }
-        if attempt.plan.step.properties().creates_replica && !keeps_replica_row(event, blame) {
+        if attempt.plan.step.creates_replica() && !keeps_replica_row(event, blame) {
             self.abandon_replica(attempt).await;
         }
 
@@ -222,7 +223,7 @@ impl Worker {
                 let max_delay = self.settings.stale_backoff;
                 self.rng.up_to(retry.map_or(max_delay, |retry| retry.first.min(max_delay)))
             }
-            AttemptEvent::Cancel if attempt.plan.step.properties().runs_program => {
+            AttemptEvent::Cancel if attempt.plan.step.runs_program() => {
                 self.rng.jitter(retry.map_or(DEFAULT_RETRY_DELAY, |retry| retry.first))
             }
             AttemptEvent::Cancel => self.rng.jitter(self.settings.unavailable_backoff),
@@ -273,7 +274,7 @@ impl Worker {
 
     /// Returns an unfinished attempt to the queue during shutdown.
     async fn requeue(&self, attempt: &Attempt) {
-        if attempt.plan.step.properties().runs_program {
+        if attempt.plan.step.runs_program() {
             // The program was signalled but may take time to exit. Another worker must not start it
             // concurrently.
             self.programs.wait_for_exit().await;

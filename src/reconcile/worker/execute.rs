@@ -10,7 +10,7 @@ use futures::FutureExt as _;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use trued_db::attempts;
+use trued_db::reconcile::attempts;
 use trued_model::attempt::Attempt;
 use trued_model::wire::OperationProgress;
 use trued_rpc::{CallControl, stalled};
@@ -51,7 +51,7 @@ impl Worker {
     ) -> StepOutcome {
         let deadline = attempt.plan.deadline_ms.to_duration();
         // A program enforces its own deadline and reports no progress.
-        let stall_timeout = if attempt.plan.step.properties().runs_program {
+        let stall_timeout = if attempt.plan.step.runs_program() {
             deadline.saturating_add(MIN_STALL_TIMEOUT)
         } else {
             deadline.max(MIN_STALL_TIMEOUT)
@@ -152,8 +152,7 @@ impl Worker {
         match self.recheck.is_still_violated(&attempt.goal, &attempt.subject).await {
             Some(true) => {}
             // An additive repair is harmless even if it is no longer needed. A program may not be.
-            None if !attempt.plan.is_destructive()
-                && !attempt.plan.step.properties().runs_program => {}
+            None if !attempt.plan.is_destructive() && !attempt.plan.step.runs_program() => {}
             Some(false) => {
                 return StepOutcome::Stale("the goal no longer reports the subject".into());
             }

@@ -132,7 +132,7 @@ impl Worker {
         Step::ALL
             .iter()
             .copied()
-            .filter(|step| !step.properties().runs_program || !self.programs.is_empty())
+            .filter(|step| !step.runs_program() || !self.programs.is_empty())
             .collect()
     }
 }

@@ -1,7 +1,7 @@
 //! How a step ends, and which RPC and database errors count as its failure.
 
 use trued_db::DatabaseError;
-use trued_db::replicas::WriteOutcome;
+use trued_db::storage::guards::WriteOutcome;
 use trued_model::ByteSize;
 use trued_model::id::FileserverId;
 use trued_model::wire::RpcErrorCode;
@@ -133,7 +133,7 @@ mod tests {
         let db = scratch.database();
         trued_db::testing::query(db, "ALTER TABLE mirrors RENAME TO away").execute().await.unwrap();
         let id = trued_model::id::RepositoryId(1);
-        let error = trued_db::mirrors::write_refusal(db, id).await.unwrap_err();
+        let error = trued_db::storage::mirrors::write_refusal(db, id).await.unwrap_err();
         assert!(!matches!(StepOutcome::from(error), StepOutcome::Unavailable(_)));
         scratch.close().await;
     }

@@ -6,7 +6,8 @@
 use std::sync::Arc;
 
 use tokio::sync::Semaphore;
-use trued_db::{Database, exceptions};
+use trued_db::Database;
+use trued_db::policy::exceptions;
 use trued_model::attempt::{Attempt, Plan};
 use trued_model::exception::{Exception, ExceptionKind};
 use trued_model::finding::Deferral;

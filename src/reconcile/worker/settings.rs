@@ -1,12 +1,10 @@
 //! The settings of a worker.
 
-use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use trued_model::settings::format::{
-    address, boolean, count, duration, lease, list, optional, parsed, path, positive_duration,
-    size, text,
+    boolean, count, duration, lease, list, optional, parsed, path, positive_duration, size, text,
 };
 use trued_model::settings_section;
 use trued_model::units::ByteSize;
@@ -15,11 +13,10 @@ use trued_object_store::StoreUrl;
 settings_section! {
     /// The `[worker]` section.
     pub struct WorkerSettings {
-        /// Concurrent attempts per worker. Agents do the work, so a worker mostly waits. `scrub`,
-        /// `scrub-lfs`, `repack` and `verify-backup` get at most half of the slots. Together with
-        /// `back-up`, `expire-backups` and `reconcile-lfs`, which can also take hours, they get at
-        /// most three quarters. For each slot, 16 copies or removals of repositories of up to 1 MiB
-        /// can run in addition.
+        /// Concurrent attempts per worker. Agents do the work, so a worker mostly waits.
+        /// Maintenance, such as scrubs and repacks, gets at most half of the slots. Together with
+        /// other work that can take hours, such as backups, it gets at most three quarters. For
+        /// each slot, 16 copies or removals of repositories of up to 1 MiB can run in addition.
         #[format(count(1..=256))]
         concurrency: usize = 16,
 
@@ -32,11 +29,6 @@ settings_section! {
         /// is interactive and waits 5 s unless this is set.
         #[format(duration())]
         shutdown_grace: Duration = Duration::from_secs(30),
-
-        /// Address for a worker's `/livez`, `/readyz` and `/metrics` endpoints, which use plain
-        /// HTTP without authentication. Empty disables them.
-        #[format(optional(address()))]
-        metrics_listen: Option<SocketAddr> = None,
 
         /// Directory for trial restores and mirror caches. It needs space for the largest
         /// repositories, and its contents are disposable. Empty uses the system's temporary

@@ -2,8 +2,10 @@
 
 use crate::outcome::StepOutcome;
 use std::collections::BTreeMap;
-use trued_db::repositories::RepositoryState;
-use trued_db::{Database, pushes, repositories};
+use trued_db::Database;
+use trued_db::reconcile::repository_state::{self, RepositoryState};
+use trued_db::serving::pushes;
+use trued_db::storage::repositories;
 use trued_model::attempt::{Attempt, Plan};
 use trued_model::fleet::{Fileserver, Health, Intent, Replica, ReplicaState, Repository};
 use trued_model::grant::Endpoint;
@@ -46,7 +48,7 @@ impl RepositorySnapshot {
         let named =
             [attempt.plan.source_id, attempt.plan.destination_id, attempt.subject.fileserver()];
         let named: Vec<_> = named.into_iter().flatten().collect();
-        let Some(state) = repositories::state(db, id, &named).await? else { return Ok(None) };
+        let Some(state) = repository_state::read(db, id, &named).await? else { return Ok(None) };
         let RepositoryState { repository, replicas, fileservers, fence } = state;
         Ok(Some(Self { repository, replicas, fileservers, fence }))
     }
@@ -100,7 +102,7 @@ impl RepositorySnapshot {
             .ok_or_else(|| StepOutcome::Stale("the plan has no destination fileserver".into()))?;
         let destination = self.reachable_endpoint(destination_id)?;
         precondition(self, destination_id)?;
-        let source_id = plan.source_id.filter(|_| plan.step.properties().transfers_data);
+        let source_id = plan.source_id.filter(|_| plan.step.transfers_data());
         let source = source_id.map(|id| self.source_endpoint(id, destination_id)).transpose()?;
         Ok(StepEndpoints { destination_id, destination, source })
     }

@@ -4,10 +4,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use trued_db::{Database, fileservers, restrictions};
+use trued_db::Database;
+use trued_db::policy::restrictions;
+use trued_db::topology::fileservers;
 use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::placement::RuleResult;
-use trued_model::step::Step;
+use trued_model::step::{Step, StrictRuleCheck};
 use trued_revisions::Definitions;
 
 use crate::Recheck;
@@ -19,14 +21,14 @@ pub(crate) struct StrictRules(Vec<RuleResult>);
 
 impl StrictRules {
     pub(crate) fn are_needed(definitions: &Definitions, step: Step) -> bool {
-        match step {
-            Step::Replicate | Step::Move | Step::MoveRemoved | Step::Resume | Step::Remove => {
+        let Some(effect) = step.properties().placement else { return false };
+        match effect.strict_rule_check {
+            StrictRuleCheck::Never => false,
+            StrictRuleCheck::IfAny => {
                 definitions.row_rules().iter().any(|rule| rule.is_strict)
                     || definitions.invalid_rules.iter().any(|rule| rule.is_strict)
             }
-            // The verdict of a rule that was just turned off must not cause an early purge.
-            Step::Purge => true,
-            _ => false,
+            StrictRuleCheck::Always => true,
         }
     }
 

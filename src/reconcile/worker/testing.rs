@@ -16,9 +16,11 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
-use trued_db::findings::{FindingMerge, MergeParams};
+use trued_db::reconcile::attempts;
+use trued_db::reconcile::findings::{FindingMerge, MergeParams};
 use trued_db::scratch::ScratchDatabase;
-use trued_db::{Database, Engine, attempts, findings, repositories};
+use trued_db::storage::repositories;
+use trued_db::{Database, Engine};
 use trued_goals::SqlEngine;
 use trued_model::attempt::Plan;
 use trued_model::checksum::Checksum;
@@ -302,7 +304,7 @@ impl WorkerTestFleet {
         merge.add(&[row]).await.unwrap();
         merge.finish(Duration::from_millis(1)).await.unwrap();
         let class = subject.fileserver().map_or(PriorityClass::Common, PriorityClass::Fileserver);
-        let ready = findings::class_head(self.db(), class, 50, 0).await.unwrap();
+        let ready = trued_db::testing::class_head(self.db(), class, 50, 0).await.unwrap();
         ready.into_iter().find(|finding| finding.goal == goal).unwrap()
     }
 

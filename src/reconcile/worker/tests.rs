@@ -5,8 +5,10 @@ use super::{ProgramRunner, WorkerSettings};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
-use trued_db::replicas::begin_copy;
-use trued_db::{attempts, fileservers, findings, repositories};
+use trued_db::reconcile::attempts;
+use trued_db::storage::replicas::begin_copy;
+use trued_db::storage::repositories;
+use trued_db::topology::fileservers;
 use trued_model::attempt::AttemptState;
 use trued_model::finding::Subject;
 use trued_model::fleet::{Health, ReplicaState};
@@ -330,7 +332,7 @@ on_each_engine! {
         assert_eq!(message, "refused: disk-full (disk-full)");
         assert!(fleet.replica(4).await.is_none());
         let finding =
-            findings::for_repository(fleet.db(), fleet.repository.id).await.unwrap().remove(0);
+            trued_db::testing::findings_of(fleet.db(), fleet.repository.id).await.unwrap().remove(0);
         assert_eq!(finding.tries, 1);
     }
 
@@ -355,7 +357,7 @@ on_each_engine! {
         fleet.enqueue(Step::Resync, Some(1), 3).await;
         assert_eq!(fleet.run_until_idle().await.outcome, "cancelled");
         let finding =
-            findings::for_repository(fleet.db(), fleet.repository.id).await.unwrap().remove(0);
+            trued_db::testing::findings_of(fleet.db(), fleet.repository.id).await.unwrap().remove(0);
         assert_eq!(finding.tries, 0);
     }
 
@@ -389,7 +391,7 @@ on_each_engine! {
         assert_eq!(outcome, "cancelled");
         assert_eq!(message, "fileserver fs-1 is offline");
         let finding =
-            findings::for_repository(fleet.db(), fleet.repository.id).await.unwrap().remove(0);
+            trued_db::testing::findings_of(fleet.db(), fleet.repository.id).await.unwrap().remove(0);
         assert_eq!(finding.tries, 0);
     }
 

@@ -35,7 +35,7 @@ use crate::AdmissionSettings;
 use cost::CostModel;
 use machine::PressureMonitor;
 use quotas::{Accounts, Ledger};
-use scheduler::{Job, Limits, Phase};
+use scheduler::{Job, Phase};
 
 pub(super) use machine::Machine;
 pub(super) use scheduler::{Decision, JobId, ShedReason};
@@ -242,11 +242,11 @@ impl Admission {
             return;
         }
         let now = Instant::now();
-        let limits =
-            Limits { max_queued: self.settings.max_queued, max_wait: self.settings.max_wait };
         let observing = self.settings.mode != AdmissionMode::Enforce;
 
-        for (id, decision) in scheduler::schedule(&state.jobs, &state.ledger, limits, now) {
+        for (id, decision) in
+            scheduler::schedule(&state.jobs, &state.ledger, self.settings.max_queued, now)
+        {
             let phase = match decision {
                 Decision::Start { over_quota, .. } => Phase::Running { over_quota },
                 _ if observing => Phase::Running { over_quota: decision.over_quota() },

@@ -45,10 +45,10 @@ use self::shared_lock::{
     SharedLock, SharedLockCount, TransientLock, lock_shared, lock_shared_if_idle,
 };
 use self::spare_file::SpareFile;
-use super::durable::{self, Durability};
-use super::inventory::fingerprint::contents_if_readable;
-use super::layout::RootLayout;
-use super::shared_syncs::SharedSyncs;
+use crate::disk::contents_if_readable;
+use crate::durable::{self, Durability};
+use crate::layout::RootLayout;
+use crate::shared_syncs::SharedSyncs;
 
 pub(super) use push_fence::PushPurpose;
 
@@ -442,7 +442,7 @@ impl EpochRegistry {
 
     fn persist_blocking(&self, id: RepositoryId, recorded: RecordedEpochs) -> io::Result<()> {
         // The spare file cannot provide the directories of a repository's first journal.
-        crate::space::ballast::make_room_for_record(&self.layout);
+        crate::ballast::make_room_for_record(&self.layout);
         self.raise_highest(recorded)?;
         let path = self.layout.epoch_journal(id);
         if !path.exists() {
@@ -452,8 +452,8 @@ impl EpochRegistry {
         self.spare.write(&path, &serde_json::to_vec(&recorded)?, Durability::Durable)
     }
 
-    /// Raises the fileserver's highest epochs. Their file is for operators and for comparison with
-    /// the database, so it is not synced. Fencing uses the per-repository journals. Blocks.
+    /// Raises the fileserver's highest epochs. Their file only stands in for a corrupt journal,
+    /// so it is not synced. Fencing uses the per-repository journals. Blocks.
     fn raise_highest(&self, recorded: RecordedEpochs) -> io::Result<()> {
         {
             let mut highest = self.highest.lock();

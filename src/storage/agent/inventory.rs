@@ -14,11 +14,11 @@ mod shared_inodes;
 pub(super) use change::{ChangedFiles, TrackedChange};
 pub(super) use shared_inodes::FileIdentity;
 
-use super::durable::{self, Durability};
-use super::fetch_cache::{FetchCache, Scope};
-use super::layout::RootLayout;
-use super::ref_cache::RefCache;
-use super::storage::identity;
+use crate::durable::{self, Durability};
+use crate::fetch_cache::{FetchCache, Scope};
+use crate::identity;
+use crate::layout::RootLayout;
+use crate::ref_cache::RefCache;
 use failures::FailureTracker;
 use fingerprint::{DiskSnapshot, MetadataDigest};
 use parking_lot::{Condvar, Mutex};

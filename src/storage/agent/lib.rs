@@ -3,8 +3,18 @@
 //! The agent knows nothing about SQL, goals or repairs. It performs one safe, grant-authorized
 //! action at a time and reports the result.
 
+mod ballast;
+mod base;
+mod capacity;
+mod disk;
+mod errors;
+mod file_checksums;
+mod identity;
 pub mod layout;
 pub mod metrics;
+mod pack_files;
+mod push_sessions;
+mod state;
 
 mod admission;
 mod auth;
@@ -49,9 +59,9 @@ use inventory::scan::InventoryScanner;
 use layout::RootLayout;
 use operation_log::OperationLog;
 use pack_checker::PackChecker;
-use push::PushSessions;
+use push_sessions::PushSessions;
 use readiness::Readiness;
-use server::AgentState;
+use state::AgentState;
 use status::StatusMonitor;
 use std::io;
 use std::net::SocketAddr;
@@ -83,6 +93,14 @@ const MAX_WAITERS: usize = 512;
 
 /// Maximum number of responses to clients in progress, unless more git processes are allowed.
 const MAX_RESPONSES: usize = 2_048;
+
+/// Maximum concurrent transfers, imports and verifications. Further requests wait ten seconds and
+/// are then rejected as busy.
+const MAX_TRANSFERS: usize = 32;
+
+/// Maximum concurrent checksum and ref listing requests, queued in the same way. Pushes and repairs
+/// each have this limit.
+const MAX_CHECKS: usize = 16;
 
 /// The address or socket on which the agent listens.
 #[derive(Debug)]
@@ -362,13 +380,13 @@ fn build_state(
         admission,
         operation_log,
         tasks,
-        transfer_permits: Arc::new(Semaphore::new(settings.max_transfers)),
+        transfer_permits: Arc::new(Semaphore::new(MAX_TRANSFERS)),
         small_copies: storage::SmallCopies::new(clients),
-        check_permits: Arc::new(Semaphore::new(settings.max_checks)),
+        check_permits: Arc::new(Semaphore::new(MAX_CHECKS)),
         peer_read_permits: Arc::new(Semaphore::new(settings.max_concurrent_reads)),
         response_permits,
         read_permits: client_limit("agent.max_concurrent_reads", settings.max_concurrent_reads),
-        ref_list_permits: client_limit("the limit on concurrent ref listings", settings.max_checks),
+        ref_list_permits: client_limit("the limit on concurrent ref listings", MAX_CHECKS),
         pushes,
     })
 }

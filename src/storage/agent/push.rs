@@ -5,10 +5,6 @@
 //! request, a fence, a newer push, a local timeout or shutdown ends it. Sessions are not persisted;
 //! interrupted pushes are recovered at the next startup or fence.
 
-mod finished;
-mod record;
-mod sessions;
-
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,14 +16,12 @@ use trued_model::traffic::OperationOutcome;
 use trued_model::wire::push::{FinishRequest, FinishResponse, PrepareRequest, Vote};
 use trued_model::wire::{RpcError, RpcErrorCode};
 
-use super::fencing::{PushPurpose, WriteGuard};
-use super::server::AgentState;
-use super::storage::{self, PreparedPush};
-use super::store::OperationContext;
-use sessions::ActiveBatch;
-
-pub(super) use record::PushRecord;
-pub(super) use sessions::{FinishTarget, PushDecision, PushSessions, ReceivingPush};
+use crate::fencing::{PushPurpose, WriteGuard};
+use crate::push_sessions::finished::aborted_error;
+use crate::push_sessions::{ActiveBatch, FinishTarget, PushDecision};
+use crate::state::AgentState;
+use crate::storage::{self, PreparedPush};
+use crate::store::OperationContext;
 
 /// How long to wait for a previous agent's git process before leaving the repository to push
 /// recovery.
@@ -297,13 +291,6 @@ pub(super) async fn recover_fenced(agent: &Arc<AgentState>, id: RepositoryId, ep
     if let Err(error) = receiver.await.unwrap_or_else(|_| Err(no_result_error())) {
         tracing::warn!(repository.id = id.0, %error, "cannot recover interrupted push");
     }
-}
-
-fn aborted_error() -> RpcError {
-    RpcError::new(
-        RpcErrorCode::Cancelled,
-        "the prepared push was aborted by a fence, a timeout or shutdown",
-    )
 }
 
 fn no_result_error() -> RpcError {

@@ -21,32 +21,18 @@ use axum::extract::{Request, State};
 use axum::http::{StatusCode, header};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
-use parking_lot::Mutex;
 use tokio::net::TcpListener;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 use trued_model::key::PublicKey;
-use trued_model::traffic::TrafficStatus;
-use trued_model::wire::{AgentStatus, RpcError, RpcErrorCode, calls};
-use trued_runtime::fair_share::{self, FairSemaphore, LimitReached};
+use trued_model::wire::{RpcError, RpcErrorCode, calls};
 use trued_runtime::listener::{self, ListenerSettings, Transport};
-use trued_runtime::memory::{MemoryBudget, MemoryError};
-use trued_runtime::shutdown::Shutdown;
 use trued_runtime::telemetry::traces::{self, TraceParent};
 
 use self::handler::Handler;
-use super::admission::Admission;
-use super::auth::Authorizer;
-use super::branch_rules::BranchRulesFile;
-use super::fencing::EpochRegistry;
-use super::operation_log::OperationLog;
-use super::push::PushSessions;
-use super::readiness::Readiness;
-use super::status::{ServerStatus, StatusMonitor};
-use super::storage::SmallCopies;
-use super::store::ReplicaStore;
-use super::upload_pack::{ROUTER_SEND_TIMEOUT, ReadServer};
+use crate::state::AgentState;
+use crate::upload_pack::ROUTER_SEND_TIMEOUT;
 
 /// Maximum concurrent connections.
 const MAX_CONNECTIONS: usize = 4_096;
@@ -56,85 +42,6 @@ const CALL_TIMEOUT: Duration = Duration::from_mins(1);
 const PERMIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The `Retry-After` header of a 503 response.
 const RETRY_AFTER_SECONDS: &str = "5";
-
-/// State shared by all request handlers.
-#[derive(Debug)]
-pub(super) struct AgentState {
-    pub(super) store: Arc<ReplicaStore>,
-    pub(super) authorizer: Authorizer,
-    pub(super) branch_rules: BranchRulesFile,
-    pub(super) epochs: Arc<EpochRegistry>,
-    pub(super) monitor: Arc<StatusMonitor>,
-    pub(super) readiness: Mutex<Readiness>,
-    pub(super) reads: Arc<ReadServer>,
-    pub(super) admission: Arc<Admission>,
-    pub(super) operation_log: Arc<OperationLog>,
-    /// Tracks tasks that outlive their request.
-    pub(super) tasks: Shutdown,
-    /// Limits concurrent transfers, imports and verifications.
-    pub(super) transfer_permits: Arc<Semaphore>,
-    /// Copies of small replicas, which need no transfer permit.
-    pub(super) small_copies: SmallCopies,
-    /// Limits concurrent checksum and ref listing requests for repairs.
-    pub(super) check_permits: Arc<Semaphore>,
-    /// Limits responses to clients, including those that are queued or served from the cache.
-    pub(super) response_permits: FairSemaphore,
-    /// Limits the git processes that serve clients.
-    pub(super) read_permits: FairSemaphore,
-    /// Limits concurrent ref listings for pushes.
-    pub(super) ref_list_permits: FairSemaphore,
-    /// Limits concurrent fetches by other agents. Separate from client reads, so that clients
-    /// cannot delay a repair.
-    pub(super) peer_read_permits: Arc<Semaphore>,
-    pub(super) pushes: Arc<PushSessions>,
-}
-
-impl AgentState {
-    /// Builds the status report without disk I/O.
-    pub(super) fn status(&self) -> AgentStatus {
-        let [sessions, uploads] = self.pushes.limits();
-        let limits =
-            [&self.response_permits, &self.read_permits, &self.ref_list_permits, sessions, uploads];
-        let traffic = TrafficStatus {
-            dropped_records: self.operation_log.dropped(),
-            cache_bytes: self.store.cache.size(),
-            admission: self.admission.status(),
-            ..self.operation_log.counters.snapshot()
-        };
-        let saturation = fair_share::saturation(&limits)
-            .or_else(|| MemoryBudget::process().saturation())
-            .or_else(|| self.admission.saturation());
-        let server = ServerStatus {
-            components: self.authorizer.trusted_keys().revision(),
-            long_reads: self.reads.long_running_count(),
-            highest_epochs: self.epochs.highest(),
-            saturation,
-            traffic,
-            quotas_digest: self.admission.quotas_digest(),
-            branch_rules_version: self.branch_rules.version(),
-            catching_up: self.waiting_for().is_some(),
-        };
-        self.monitor.status(&self.store, server)
-    }
-
-    /// See [`Readiness::waiting_for`].
-    pub(super) fn waiting_for(&self) -> Option<String> {
-        self.readiness.lock().waiting_for(tokio::time::Instant::now())
-    }
-}
-
-/// Converts the rejection of a client's request. Routers avoid a `Busy` fileserver for all clients,
-/// so a client that has only reached its own share gets a different code.
-pub(super) fn limit_error(reached: &LimitReached) -> RpcError {
-    let is_share = reached.share_of.is_some();
-    let code = if is_share { RpcErrorCode::OverShare } else { RpcErrorCode::Busy };
-    RpcError::new(code, reached.to_string())
-}
-
-/// Converts a refusal of memory. It is never `Busy`, because smaller requests may still fit.
-pub(super) fn memory_error(error: &MemoryError) -> RpcError {
-    RpcError::new(RpcErrorCode::OverShare, error.to_string())
-}
 
 /// Waits for a concurrency permit with the default timeout.
 async fn acquire_permit(

@@ -1,14 +1,10 @@
 //! The settings of an agent.
 
-use std::net::SocketAddr;
 use std::time::Duration;
 
-use trued_model::ByteSize;
-use trued_model::settings::format::{
-    address, count, duration, optional, parsed, positive_duration, size, text,
-};
-use trued_model::settings_section;
+use trued_model::settings::format::{count, duration, parsed, size, text};
 use trued_model::traffic::AdmissionMode;
+use trued_model::{ByteSize, settings_section};
 
 settings_section! {
     /// The `[agent]` section.
@@ -43,16 +39,6 @@ settings_section! {
         #[format(count(1..=10_000))]
         max_concurrent_uploads: usize = 64,
 
-        /// Maximum pushes in progress per agent. Each holds its objects and its command list. One
-        /// user at one address can use up to 89%.
-        #[format(count(1..=100_000))]
-        max_open_pushes: usize = 1_024,
-
-        /// How long an agent keeps the objects of an abandoned push. The default exceeds the time
-        /// that a push can wait in the write queue.
-        #[format(positive_duration())]
-        push_idle_timeout: Duration = Duration::from_mins(10),
-
         /// Overrides for the fsck checks on pushed objects, as comma-separated `fault=severity`
         /// pairs. Severities are `ignore`, `warn` and `error`; `git help fsck` lists the faults.
         /// Empty: git's strict checks, except harmless legacy faults such as `zeroPaddedFilemode`
@@ -64,20 +50,11 @@ settings_section! {
         /// Minimum interval between an agent's inventory scans.
         #[format(duration())]
         scan_interval: Duration = Duration::from_secs(10),
-
-        /// Address for an agent's `/livez`, `/readyz` and `/metrics` endpoints, which use plain
-        /// HTTP without authentication. Empty disables them. Ignored by `trued up`.
-        #[format(optional(address()))]
-        metrics_listen: Option<SocketAddr> = None,
     }
     internal {
-        /// Maximum concurrent transfers, imports and verifications. Further requests wait ten
-        /// seconds and are then rejected as busy.
-        max_transfers: usize = 32,
-
-        /// Maximum concurrent checksum and ref listing requests, queued in the same way. Pushes and
-        /// repairs each have this limit.
-        max_checks: usize = 16,
+        /// Maximum pushes in progress per agent. Each holds its objects and its command list. One
+        /// user at one address can use up to 89%.
+        max_open_pushes: usize = 1_024,
 
         /// How long an announced push waits for its pack, which the router sends immediately.
         announce_timeout: Duration = Duration::from_mins(1),
@@ -133,10 +110,6 @@ settings_section! {
         /// Maximum queued fetches per agent. Beyond it, fetches are shed, anonymous ones first.
         #[format(count(1..=10_000))]
         max_queued: usize = 500,
-
-        /// Time after which a queued fetch is shed.
-        #[format(duration())]
-        max_wait: Duration = Duration::from_mins(5),
     }
 }
 

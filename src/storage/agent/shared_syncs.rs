@@ -27,8 +27,8 @@ use trued_model::id::RepositoryId;
 use trued_model::wire::RpcError;
 use trued_runtime::batcher::Batcher;
 
+use crate::disk;
 use crate::layout::RootLayout;
-use crate::storage::disk;
 
 const MAX_MEMBERS: usize = 1_024;
 /// A batch with more distinct paths uses `syncfs`. One small replica has about 15.

@@ -5,10 +5,10 @@
 //! own size is not counted, because a larger transfer would otherwise start over after every
 //! restart. On a full disk, transfers are deleted immediately to leave space for pushes.
 
-use super::fencing::EpochRegistry;
-use super::layout::{INGEST_SUFFIX, RootLayout};
-use super::space::SpaceTracker;
-use super::storage::base::BaseCache;
+use crate::base::BaseCache;
+use crate::fencing::EpochRegistry;
+use crate::layout::{INGEST_SUFFIX, RootLayout};
+use crate::space::SpaceTracker;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -7,13 +7,12 @@
 mod self_test;
 
 use self::self_test::{SELF_TEST_TIMEOUT, SelfTestFailure, self_test};
-use super::fencing::RecordedEpochs;
-use super::layout::RootLayout;
-use super::root::{self, RootOwner};
-use super::space::SpaceTotals;
-use super::storage::identity;
-use super::store::ReplicaStore;
-use super::trusted_keys::KeyListRevision;
+use crate::capacity::SpaceTotals;
+use crate::identity;
+use crate::layout::RootLayout;
+use crate::root::{self, RootOwner};
+use crate::store::ReplicaStore;
+use crate::trusted_keys::KeyListRevision;
 use parking_lot::Mutex;
 use std::io;
 use std::sync::Arc;
@@ -44,7 +43,6 @@ pub(super) struct StatusMonitor {
 pub(super) struct ServerStatus {
     pub(super) components: KeyListRevision,
     pub(super) long_reads: i64,
-    pub(super) highest_epochs: RecordedEpochs,
     pub(super) saturation: Option<String>,
     pub(super) traffic: TrafficStatus,
     pub(super) quotas_digest: String,
@@ -122,8 +120,6 @@ impl StatusMonitor {
             public_key: store.peers.identity().public_key(),
             locks_removed: store.inventory.locks_removed(),
             bytes_per_second: store.bandwidth.bytes_per_second(),
-            highest_repair_epoch: server.highest_epochs.repair,
-            highest_push_epoch: server.highest_epochs.push,
             highest_repository: latest.highest_repository,
             saturation: server.saturation,
             traffic: server.traffic,

@@ -4,14 +4,8 @@
 //! change. New replicas are built in staging and installed atomically. Replaced or corrupt replicas
 //! are quarantined, never deleted.
 
-pub(crate) mod base;
-pub(super) mod check_budget;
 mod derived;
-pub(super) mod disk;
-pub(super) mod errors;
-pub(super) mod file_checksums;
 mod fork;
-pub(super) mod identity;
 mod import;
 mod inspect;
 mod lfs_pointers;
@@ -27,6 +21,7 @@ mod quarantine;
 mod ref_backups;
 pub(crate) mod ref_check;
 mod ref_writer;
+pub(crate) mod removal_marker;
 mod repack;
 mod replica_dir;
 mod replicate;
@@ -46,7 +41,6 @@ pub use self::lfs_pointers::find_lfs_pointers;
 #[cfg(test)]
 pub use self::manifest::PinOwner;
 pub use self::manifest::{is_pinned, open_file, pin, release_pin, release_stale_pins, renew_pins};
-pub(crate) use self::packs::has_shared_pack;
 pub use self::prune::prune;
 pub(crate) use self::push::ObjectSizeCheck;
 pub use self::push::{
@@ -54,19 +48,20 @@ pub use self::push::{
     prepare, recover_push, severities,
 };
 pub use self::quarantine::{list_quarantined, purge, quarantine};
-pub use self::repack::geometric::{PackCounts, has_too_many_packs, merge_small_packs};
+pub use self::repack::geometric::{has_too_many_packs, merge_small_packs};
 pub use self::repack::repack;
 pub use self::replicate::replicate;
 pub use self::resync::resync;
 pub use self::salvage::salvage;
 pub use self::scrub::{routine_scrub, scrub};
-pub(crate) use self::shared_files::{SharedReads, has_corrupt_shared_file};
+pub(crate) use self::shared_files::has_corrupt_shared_file;
 pub use self::small_copy::SmallCopies;
 pub use self::verify::verify;
 
-use super::fetch_cache::Scope;
-use super::ref_cache::RefSource;
-use super::store::ReplicaStore;
+use crate::fetch_cache::Scope;
+use crate::ref_cache::RefSource;
+use crate::store::ReplicaStore;
+use crate::{disk, identity};
 use std::path::PathBuf;
 use std::sync::Arc;
 use trued_git::refs::RefSnapshot;
@@ -200,13 +195,6 @@ pub(crate) fn ref_source_blocking(
     id: RepositoryId,
 ) -> Result<RefSource, RpcError> {
     Ok(replica_dir::open_blocking(&store.layout, id)?.ref_source(store, id))
-}
-
-fn check_same_repository(path: RepositoryId, requested: RepositoryId) -> Result<(), RpcError> {
-    if path == requested {
-        return Ok(());
-    }
-    Err(errors::bad_request("the request body and path name different repositories"))
 }
 
 #[cfg(test)]

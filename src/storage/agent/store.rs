@@ -1,23 +1,29 @@
 //! Resources shared by the agent's modules: paths, git, keys, disk space and the inventory.
 
-pub use super::bandwidth::BandwidthLimiter;
-pub use super::space::Reservation;
+pub(crate) mod check_budget;
+pub(crate) mod check_queue;
+pub(crate) mod pack_counts;
+pub(crate) mod ref_checks;
+pub(crate) mod shared_reads;
+mod waiting_forks;
 
-use super::fetch_cache::{FetchCache, Scope};
-use super::inventory::{ChangedFiles, Fingerprint, Inventory, TrackedChange};
-use super::layout::RootLayout;
-use super::pack_checker::{PackChecker, PackCheckerMode};
-use super::peer_connector::PeerConnector;
-use super::pins::PackPins;
-use super::ref_cache::RefCache;
-use super::shared_syncs::SharedSyncs;
-use super::space::SpaceTracker;
-use super::storage::base::BaseCache;
-use super::storage::check_budget::CheckBudget;
-use super::storage::file_checksums::FileChecksums;
-use super::storage::pack_verifier::CheckQueue;
-use super::storage::ref_check::RefChecks;
-use super::storage::{PackCounts, SharedReads};
+use crate::bandwidth::BandwidthLimiter;
+use crate::base::BaseCache;
+use crate::fetch_cache::{FetchCache, Scope};
+use crate::file_checksums::FileChecksums;
+use crate::inventory::{ChangedFiles, Fingerprint, Inventory, TrackedChange};
+use crate::layout::RootLayout;
+use crate::pack_checker::{PackChecker, PackCheckerMode};
+use crate::peer_connector::PeerConnector;
+use crate::pins::PackPins;
+use crate::ref_cache::RefCache;
+use crate::shared_syncs::SharedSyncs;
+use crate::space::{Reservation, SpaceTracker};
+use check_budget::CheckBudget;
+use check_queue::CheckQueue;
+use pack_counts::PackCounts;
+use ref_checks::RefChecks;
+use shared_reads::SharedReads;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,6 +37,7 @@ use trued_model::grant::{Credentials, Endpoint};
 use trued_model::humanize::format_size;
 use trued_model::id::RepositoryId;
 use trued_model::wire::{OperationProgress, RpcError, RpcErrorCode};
+use waiting_forks::WaitingForks;
 
 /// Maximum number of replicas whose packs are merged at the same time.
 pub(super) const MAX_MERGES: u32 = 4;
@@ -46,8 +53,6 @@ pub struct ReplicaStore {
     pub key: ChecksumKey,
     pub fleet: String,
     pub fileserver: String,
-    /// The agent's key for signing receipts.
-    pub signer: ed25519_dalek::SigningKey,
     /// The agent's TLS identity, and its clients for reading from other agents.
     pub(super) peers: PeerConnector,
     pub(super) inventory: Arc<Inventory>,
@@ -62,6 +67,7 @@ pub struct ReplicaStore {
     pub(super) syncs: Arc<SharedSyncs>,
     /// The bases that new replicas link.
     pub(super) bases: Arc<BaseCache>,
+    pub(super) waiting_forks: WaitingForks,
     /// Pack pins of current readers.
     pub(super) pins: Arc<PackPins>,
     /// Replicas that served reads and need their pack checksums verified.
@@ -94,7 +100,6 @@ impl ReplicaStore {
         credentials: &Credentials,
         capacity: Option<ByteSize>,
     ) -> Result<Self, String> {
-        let signer = credentials.signing_key().ok_or("the secret key is malformed")?;
         let key = credentials.checksum_key.clone().ok_or("the checksum key is missing")?;
         let peers = PeerConnector::new(credentials)
             .map_err(|error| format!("cannot initialize TLS: {error:#}"))?;
@@ -109,13 +114,13 @@ impl ReplicaStore {
         let fileserver = credentials.component.name.clone();
         Ok(Self {
             bases: Arc::new(BaseCache::new(layout.clone())),
+            waiting_forks: WaitingForks::new(),
             layout,
             client_git: git.clone(),
             git,
             key,
             fleet,
             fileserver,
-            signer,
             peers,
             refs: inventory.ref_cache(),
             ref_checks: Arc::default(),

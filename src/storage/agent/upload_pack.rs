@@ -45,13 +45,13 @@ use trued_runtime::memory::MemoryBudget;
 use trued_runtime::shutdown::Shutdown;
 
 use crate::admission::{Admission, Ticket};
+use crate::errors::memory_error;
 use crate::fetch_cache::{CacheKey, CacheLookup, CachedResponse, SpoolReader, SpoolWriter};
 use crate::operation_log::{OperationLog, PendingOperation};
 use crate::pins::PackPin;
 use crate::ref_cache::RefSource;
-use crate::server::memory_error;
-use crate::storage::check_budget::GIT_COST;
 use crate::store::ReplicaStore;
+use crate::store::check_budget::GIT_COST;
 use body::RequestBody;
 use producer::{Producer, Progress};
 use query::PlannedQuery;

@@ -6,10 +6,11 @@
 //! remove leftover `*.lock` files and sanitize the repository's own configuration, which git reads
 //! first.
 //!
-//! [`refs`] reads a repository's refs without running git. [`pktline`], [`pack`] and [`ssh_key`]
-//! parse what Git clients send.
+//! [`refs`] reads a repository's refs without running git. [`gzip`], [`pktline`], [`pack`],
+//! [`tree`] and [`ssh_key`] parse what Git clients send.
 
 mod confinement;
+pub mod gzip;
 mod hang;
 pub mod io_error;
 pub mod lfs;
@@ -20,6 +21,7 @@ pub mod refs;
 mod running;
 pub mod ssh_key;
 mod throttle;
+pub mod tree;
 mod unusable_content;
 mod usage;
 mod vulnerabilities;

@@ -3,7 +3,7 @@
 
 use crate::failure_detector::LocalHealth;
 use std::cmp::Reverse;
-use trued_db::routing::ReadReplica;
+use trued_db::serving::routing::ReadReplica;
 use trued_model::fleet::{Health, Intent};
 use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::rng::stable_hash;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::stream::FuturesUnordered;
 use futures::{StreamExt as _, TryStreamExt as _, future, stream};
-use trued_db::routing::{ReadReplica, Route};
+use trued_db::serving::routing::{ReadReplica, Route};
 use trued_model::client::Client;
 use trued_model::fleet::Health;
 use trued_model::hidden_refs::HiddenRefs;

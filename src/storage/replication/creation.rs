@@ -1,33 +1,61 @@
-//! Creates repositories, for imports, first pushes, forks and the content API.
+//! Creates repositories. Nothing else writes the first replicas of one.
 //!
-//! A creation has three phases. Its fileservers are chosen and recorded as the name's only import.
-//! The replicas are then written: by the client of an import, or empty by [`RepositoryCreator`].
+//! A [`Creation`] has three phases. Its fileservers are chosen and recorded in `imports`.
+//! `Creation::write_replicas` then writes the replicas, and replaces fileservers that fail.
 //! Finally, one transaction makes the repository visible once a quorum has the same checksum.
-//! Whoever finds an unfinished import of the name continues it. Nobody continues a [`fork`].
+//!
+//! An [`import`] gets its content from an [`Upload`], which is empty for a first push. Whoever
+//! finds an unfinished import of the name continues it. A [`fork`] gets its content from the
+//! replicas of its source, and nobody continues it.
 //!
 //! Placement rules are evaluated before every choice of fileservers, so they hold from the first
 //! byte.
 
 pub mod fork;
+pub mod import;
 mod on_push;
 mod quota;
+mod replicas;
+mod upload;
 
-pub use on_push::{CreateError, CreateRequest, RepositoryCreator};
+pub use on_push::{CreateError, CreateRequest};
 pub use quota::CreationQuota;
+pub use upload::Upload;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use trued_db::repositories::{self, Import};
-use trued_db::{Database, restrictions};
-use trued_model::ByteSize;
-use trued_model::checksum::Checksum;
+use trued_db::Database;
+use trued_db::policy::restrictions;
+use trued_db::storage::repositories::Import;
 use trued_model::finding::Deferral;
 use trued_model::fleet::{Fileserver, quorum};
 use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::placement::{NewRepository, Placement, RuleResult};
 use trued_model::rng::stable_hash;
+use trued_rpc::AgentClient;
 use trued_runtime::clock;
+
+/// What a process needs to create repositories.
+#[derive(Debug)]
+pub struct RepositoryCreator {
+    pub database: Database,
+    pub agents: AgentClient,
+    /// Limits the creations of each Git user.
+    pub quota: CreationQuota,
+    pub placement: Arc<dyn Placement>,
+}
+
+impl RepositoryCreator {
+    /// Returns a creator for the admin API, which has no Git users.
+    pub fn for_operators(
+        database: Database,
+        agents: AgentClient,
+        placement: Arc<dyn Placement>,
+    ) -> Self {
+        Self { database, agents, quota: CreationQuota::new(0), placement }
+    }
+}
 
 /// Fewer replicas than the write quorum can be placed, or agree on the refs.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -77,6 +105,8 @@ pub struct Creation<'a> {
     placement: &'a dyn Placement,
     fleet: &'a [Fileserver],
     eligible: Vec<&'a Fileserver>,
+    /// Fileservers that have failed, in this request or an earlier one. They replace no other.
+    failed: BTreeSet<FileserverId>,
     rules: Vec<RuleResult>,
 }
 
@@ -88,9 +118,16 @@ impl<'a> Creation<'a> {
         fleet: &'a [Fileserver],
     ) -> Result<Self, PlacementError> {
         let eligible = fleet.iter().collect();
-        let mut creation = Self { repository, placement, fleet, eligible, rules: Vec::new() };
+        let failed = BTreeSet::new();
+        let mut creation =
+            Self { repository, placement, fleet, eligible, failed, rules: Vec::new() };
         creation.evaluate_rules().await?;
         Ok(creation)
+    }
+
+    /// Takes over the [`import::Shortfall::failed`] of an earlier request.
+    pub fn after_failures(self, failed: BTreeSet<FileserverId>) -> Self {
+        Self { failed, ..self }
     }
 
     async fn evaluate_rules(&mut self) -> Result<(), PlacementError> {
@@ -103,12 +140,6 @@ impl<'a> Creation<'a> {
             }
         }
         Ok(())
-    }
-
-    /// Rules out fileservers for a reason that the database does not show, such as a disk that has
-    /// just rejected a write.
-    pub fn exclude(&mut self, is_excluded: impl Fn(&Fileserver) -> bool) {
-        self.eligible.retain(|fileserver| !is_excluded(fileserver));
     }
 
     /// Chooses the fileservers, starting with `retained`. Records nothing.
@@ -137,22 +168,9 @@ impl<'a> Creation<'a> {
         Err(PlacementError::NoQuorum(NoQuorum { cause: selection.shortfall, ..no_quorum }))
     }
 
-    /// Records the import. If the name already has one, returns that instead. The caller must check
-    /// that its object format fits, and then [adopt](Self::adopt) it.
-    ///
-    /// # Errors
-    /// [`trued_db::DatabaseError::Rejected`] if the repository exists.
-    pub async fn begin(
-        &self,
-        db: &Database,
-        fileservers: &[FileserverId],
-    ) -> trued_db::Result<Import> {
-        repositories::begin_import(db, &self.repository, fileservers).await
-    }
-
     /// Takes over the replication factor and the labels of an import, which an earlier request may
     /// have begun. The rules can depend on both.
-    pub async fn adopt(&mut self, import: &Import) -> Result<(), PlacementError> {
+    async fn adopt(&mut self, import: &Import) -> Result<(), PlacementError> {
         let repository = &mut self.repository;
         if repository.replication_factor == import.replication_factor
             && repository.labels == import.labels
@@ -167,11 +185,11 @@ impl<'a> Creation<'a> {
     /// Returns new fileservers for an import if one of its own is excluded, forbidden or not
     /// usable. The others are retained, because they may already have all the data. Records
     /// nothing.
-    pub fn replace_unusable(
+    fn replace_unusable(
         &self,
         import: &Import,
-        is_usable: impl Fn(&Fileserver) -> bool,
     ) -> Result<Option<Vec<FileserverId>>, PlacementError> {
+        let is_usable = |fileserver| self.placement.accepts_replicas(fileserver);
         let mut retained = import.fileservers.clone();
         retained.retain(|id| {
             self.eligible.iter().any(|fileserver| fileserver.id == *id && is_usable(fileserver))
@@ -201,7 +219,7 @@ impl<'a> Creation<'a> {
 
     /// Stores the results of the rules for the finished repository, so that it can be repaired
     /// while a rule fails. A failure is only logged: the next evaluation stores them too.
-    pub async fn record_restriction(&self, db: &Database, id: RepositoryId) {
+    async fn record_restriction(&self, db: &Database, id: RepositoryId) {
         let rules: Vec<_> = self.rules.iter().filter(|rule| !rule.is_relational).cloned().collect();
         if rules.is_empty() {
             return;
@@ -212,37 +230,5 @@ impl<'a> Creation<'a> {
             let error = &error as &dyn std::error::Error;
             tracing::warn!(error, repository.id = %id, "cannot record a repository's restriction");
         }
-    }
-}
-
-/// A replica that an agent has written for an import.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct WrittenReplica {
-    pub fileserver: FileserverId,
-    pub checksum: Checksum,
-    pub bytes: ByteSize,
-}
-
-/// A quorum of written replicas that have the same refs.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Agreement {
-    pub checksum: Checksum,
-    /// Each replica's fileserver and its size.
-    pub replicas: Vec<(FileserverId, ByteSize)>,
-}
-
-impl Agreement {
-    /// Finds the largest group of replicas with one checksum.
-    pub fn find(written: &[WrittenReplica], replication_factor: u32) -> Result<Self, NoQuorum> {
-        let groups = written.iter().map(|&WrittenReplica { checksum, .. }| {
-            let same = written.iter().filter(|replica| replica.checksum == checksum);
-            let replicas = same.map(|replica| (replica.fileserver, replica.bytes)).collect();
-            Self { checksum, replicas }
-        });
-        let Some(largest) = groups.max_by_key(|group| group.replicas.len()) else {
-            return Err(NoQuorum { available: 0, replication_factor, cause: None });
-        };
-        require_quorum(largest.replicas.len(), replication_factor)?;
-        Ok(largest)
     }
 }

@@ -31,7 +31,7 @@ impl DebugRules {
     /// Replaces the rules with those in the database.
     /// After a failure, the previous rules apply until they expire.
     pub async fn reload(&self, db: &Database) -> Result<(), DatabaseError> {
-        let rules = trued_db::exceptions::of_kind(db, ExceptionKind::Debug).await?;
+        let rules = trued_db::policy::exceptions::of_kind(db, ExceptionKind::Debug).await?;
         // Without rules the time is unused, so skip its query.
         let now = if rules.is_empty() { Timestamp::EPOCH } else { db.now().await? };
         self.replace(rules, now);

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
-use trued_db::routing::ReadReplica;
+use trued_db::serving::routing::ReadReplica;
 use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::wire::calls;
 use trued_model::wire::read::{FailureKind, FailureReport, GitFailure};

@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use trued_db::Database;
-use trued_db::routing::{self, FileserverObservation};
+use trued_db::serving::routing::{self, FileserverObservation};
 use trued_model::grant::Endpoint;
 use trued_model::id::FileserverId;
 use trued_model::rng::Rng;

@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use futures::future::{self, BoxFuture, Either};
 use parking_lot::Mutex;
-use trued_rpc::budget::RetryBudget;
+use tower::retry::budget::{Budget as _, TpsBudget};
 
 /// Shortest delay before a backup request. Scheduling alone causes shorter pauses.
 const MIN_DELAY: Duration = Duration::from_millis(50);
@@ -20,15 +20,19 @@ const MAX_DELAY: Duration = Duration::from_secs(1);
 const WINDOW: usize = 1_000;
 /// Position of the 99th percentile in a sorted window.
 const PERCENTILE_INDEX: usize = WINDOW * 99 / 100 - 1;
-/// Backup requests per 100 listings.
-const BUDGET_PERCENT: u32 = 2;
-/// Backup requests available at once, for the listings in flight when a fileserver stops.
-const BUDGET_RESERVE: u32 = 50;
+/// Time for which a listing or a backup request counts towards the budget. Under steady traffic,
+/// tower forgets after half of it, so the reserve renews twice as fast.
+const BUDGET_WINDOW: Duration = Duration::from_secs(50);
+/// Backup requests per listing.
+const BUDGET_RATIO: f32 = 0.02;
+/// Further backup requests per second. Those of a whole window are available at once, for the
+/// listings in flight when a fileserver stops.
+const RESERVE_PER_SECOND: u32 = 1;
 
 /// Decides when a listing gets a backup request.
 #[derive(Debug)]
 pub struct Hedger {
-    budget: RetryBudget,
+    budget: TpsBudget,
     latencies: Mutex<Latencies>,
 }
 
@@ -43,7 +47,7 @@ impl Default for Hedger {
     fn default() -> Self {
         let latencies = Latencies { recent: vec![MIN_DELAY; WINDOW].into(), percentile: MIN_DELAY };
         Self {
-            budget: RetryBudget::new(BUDGET_PERCENT, BUDGET_RESERVE),
+            budget: TpsBudget::new(BUDGET_WINDOW, RESERVE_PER_SECOND, BUDGET_RATIO),
             latencies: Mutex::new(latencies),
         }
     }
@@ -85,7 +89,7 @@ impl Hedger {
         if let Ok(result) = tokio::time::timeout(delay, &mut primary).await {
             return Race::Primary(result, None);
         }
-        if !self.budget.try_withdraw() {
+        if !self.budget.withdraw() {
             return Race::Primary(primary.await, None);
         }
 
@@ -143,13 +147,15 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn extra_requests_are_bounded() {
         // A healthy fleet with a long tail, then listings that are slow on every replica.
-        for (base_ms, limit) in [(0, 20), (3_000, 20 + BUDGET_RESERVE)] {
-            let hedger = Hedger::default();
-            let mut backups = 0;
-            for n in 0..1_000 {
+        for (base_ms, limit) in [(0, 20), (3_000, 20 + 50)] {
+            let hedger = &Hedger::default();
+            let listings = (0..1_000).map(|n| async move {
+                // All within one renewal of the reserve.
+                tokio::time::sleep(Duration::from_millis(20 * n)).await;
                 let latency = base_ms + if n % 10 == 0 { 200 } else { 5 };
-                backups += u32::from(list(&hedger, latency, latency).await);
-            }
+                u32::from(list(hedger, latency, latency).await)
+            });
+            let backups: u32 = future::join_all(listings).await.into_iter().sum();
             assert!((1..=limit).contains(&backups), "{base_ms}: {backups}");
         }
     }

@@ -11,6 +11,7 @@ pub mod creation;
 pub mod debug_rules;
 pub mod diagnosis;
 pub mod failure_detector;
+mod fanout;
 pub mod fetch;
 pub mod health_tracker;
 pub mod hedge;

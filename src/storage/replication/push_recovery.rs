@@ -14,7 +14,7 @@ use futures::stream::FuturesUnordered;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
-use trued_db::pushes::{self, ClaimedPush, ClosedState, OwnPush, PushReplica};
+use trued_db::serving::pushes::{self, ClaimedPush, ClosedState, OwnPush, PushReplica};
 use trued_db::{Database, DatabaseError};
 use trued_model::checksum::Checksum;
 use trued_model::fleet::{ReplicaState, quorum};
@@ -309,7 +309,7 @@ impl PushRecovery<'_> {
         let repository = &takeover.repository;
         let handle = takeover.handle;
         // The agent replaces a corrupt replica with the source's packs.
-        trued_db::prunes::inherit(self.database, repository.id, None, id)
+        trued_db::storage::prunes::inherit(self.database, repository.id, None, id)
             .await
             .inspect_err(|error| {
                 let error = error as &dyn std::error::Error;

@@ -1,6 +1,6 @@
 //! The properties of one read that rules can match.
 
-use trued_db::routing::Route;
+use trued_db::serving::routing::Route;
 use trued_model::client::Client;
 use trued_model::route_override::{OverrideError, RouteOverride};
 

@@ -30,7 +30,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use tokio::time::Instant;
-use trued_db::routing::{ReadReplica, Route};
+use tower::retry::budget::Budget as _;
+use trued_db::serving::routing::{ReadReplica, Route};
 use trued_model::backoff::Backoff;
 use trued_model::debug_rule::ReadKind;
 use trued_model::fleet::Health;
@@ -114,7 +115,7 @@ pub enum ReadError {
     )]
     CurrentRefsUnknown,
     /// The repository has in-sync replicas, but the routing rules select none of them.
-    #[error("the routing rules allow no in-sync replica for this read; see `trued route explain`")]
+    #[error("the routing rules allow no in-sync replica for this read; see `trued repo route`")]
     ExcludedByRules,
     #[error("too many reads are being retried")]
     RetryBudgetExhausted,
@@ -352,7 +353,7 @@ impl ReadRouter {
             if std::mem::take(&mut is_retry)
                 && round.rejection.is_none()
                 && round.backup.is_none()
-                && !self.agents.budget().try_withdraw()
+                && !self.agents.budget().withdraw()
             {
                 return Err(ReadError::RetryBudgetExhausted);
             }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use trued_model::id::RepositoryId;
-use trued_model::trend::RequestCounts;
+use trued_model::request_counts::RequestCounts;
 
 /// The `outcome` labels of reads and pushes that failed through no fault of the client, as in the
 /// `TruedRoutersFailing` alert. One client at its limit can cause any number of `overloaded`, which

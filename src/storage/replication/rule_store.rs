@@ -8,9 +8,10 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
 use tokio_util::sync::CancellationToken;
-use trued_db::routing::ReadReplica;
-use trued_db::secrets::{self, Secret};
-use trued_db::{Database, DatabaseError, routing_rules};
+use trued_db::access::secrets::{self, Secret};
+use trued_db::policy::routing_rules;
+use trued_db::serving::routing::{self, ReadReplica};
+use trued_db::{Database, DatabaseError};
 use trued_model::id::FileserverId;
 use trued_model::rng::Rng;
 use trued_model::routing_rules::{Attributes, Reader, RuleSet, Tiers};
@@ -115,7 +116,7 @@ impl RuleStore {
         if routing.rules.is_empty() {
             return None;
         }
-        let sources = routing_rules::sources(replicas, &routing.attributes);
+        let sources = routing::sources(replicas, &routing.attributes);
         Some(routing.rules.resolve(reader, &sources, rng))
     }
 

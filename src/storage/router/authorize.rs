@@ -18,12 +18,13 @@ use ssh::SshTrust;
 use std::net::IpAddr;
 use std::sync::Arc;
 use tokens::{CredentialCache, CredentialId, CredentialStatus};
-use trued_db::routing::Route;
+use trued_db::serving::routing::Route;
 use trued_jwt::{Basis, Issuers, TokenError};
 use trued_model::Timestamp;
-use trued_model::git_token::{self, ANONYMOUS_USER};
 use trued_model::id::RepositoryId;
+use trued_model::permissions::ANONYMOUS_USER;
 use trued_model::permissions::Permissions;
+use trued_model::token::TokenKind;
 
 pub use ssh::{SshAuthError, SshIdentity};
 pub use trued_model::permissions::Access;
@@ -60,7 +61,7 @@ impl ClientCredentials {
             // As in `https://TOKEN@host`. Taken for a name, the token would reach the forge.
             let is_in_user = trued_jwt::is_token(user)
                 && !trued_jwt::is_token(password)
-                && !password.starts_with(git_token::PREFIX);
+                && !password.starts_with(TokenKind::Git.prefix());
             String::from(if is_in_user { user } else { password })
         } else if scheme.eq_ignore_ascii_case("bearer") || scheme.eq_ignore_ascii_case("token") {
             rest.to_owned()
@@ -74,7 +75,9 @@ impl ClientCredentials {
     /// without being stored.
     pub(crate) fn reference(&self) -> Option<CredentialReference> {
         match self {
-            Self::Http { secret, .. } => git_token::hash(secret).map(CredentialReference::GitToken),
+            Self::Http { secret, .. } => {
+                TokenKind::Git.hash(secret).map(CredentialReference::GitToken)
+            }
             Self::Ssh(identity) => Some(CredentialReference::Ssh(SshIdentity::clone(identity))),
         }
     }
@@ -216,7 +219,7 @@ impl Authorizer {
             None => {}
         }
         let secret = token_secret(credentials);
-        if let Some(hash) = secret.and_then(git_token::hash) {
+        if let Some(hash) = secret.and_then(|secret| TokenKind::Git.hash(secret)) {
             return self.authorize_git_token(access, target, hash, address).await;
         }
 
@@ -372,7 +375,7 @@ impl Authorizer {
 /// Returns the client's secret if it has the prefix of a Git token.
 fn token_secret(credentials: Option<&ClientCredentials>) -> Option<&str> {
     let ClientCredentials::Http { secret, .. } = credentials? else { return None };
-    secret.starts_with(git_token::PREFIX).then_some(secret.as_str())
+    secret.starts_with(TokenKind::Git.prefix()).then_some(secret.as_str())
 }
 
 fn ssh_identity(credentials: Option<&ClientCredentials>) -> Option<&Arc<SshIdentity>> {
@@ -487,7 +490,7 @@ mod tests {
     #[tokio::test]
     async fn only_usable_credentials_need_a_route() {
         let (_scratch, authorizer) = authorizer(Some(Access::Read), Access::Write, "a").await;
-        let unknown = git_token::encode(&[9; 32]);
+        let unknown = TokenKind::Git.encode(&[9; 32]);
         for (access, secret, expected) in [
             (Access::Write, None, true),
             (Access::Write, Some("guess"), true),

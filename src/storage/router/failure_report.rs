@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
-use trued_db::{Database, components, repositories};
+use trued_db::Database;
+use trued_db::access::component_status::request_failures;
+use trued_db::storage::repositories;
 use trued_model::humanize::format_list;
 use trued_replication::diagnosis::SuspectReplicas;
 use trued_replication::request_tally::RequestTally;
@@ -40,6 +42,6 @@ impl FailureReporter {
         if messages.is_empty() {
             return Ok(());
         }
-        components::record_failure(db, &self.router, &messages.join("; ")).await
+        request_failures::record(db, &self.router, &messages.join("; ")).await
     }
 }

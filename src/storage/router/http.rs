@@ -4,7 +4,6 @@
 //! the body, so git reports that the remote end hung up.
 
 mod api;
-mod gzip;
 mod lfs;
 mod local_only;
 pub mod responses;
@@ -238,7 +237,7 @@ fn post_call(
     match program.read_service() {
         // Agents decompress reads.
         Some(service) => GitCall::Read { service, body, gzip },
-        None if gzip => GitCall::Push(gzip::decompress(body)),
+        None if gzip => GitCall::Push(trued_git::gzip::decompress(body)),
         None => GitCall::Push(body),
     }
 }

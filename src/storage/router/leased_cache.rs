@@ -5,17 +5,18 @@
 //! Redis is not trusted: a MAC covers each entry's key, expiry and value, so a flushed, restored or
 //! tampered Redis causes only misses. Values are not encrypted. Absence is never cached.
 
+use hashlink::LruCache;
 use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use std::collections::HashMap;
+use std::hash::RandomState;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use trued_db::Database;
-use trued_db::secrets::{self, Secret};
+use trued_db::access::secrets::{self, Secret};
 use trued_model::Timestamp;
 use trued_notify::RedisCache;
 use trued_runtime::clock::{DatabaseClock, TimeBounds};
@@ -115,7 +116,8 @@ pub struct LeasedCache<V> {
     namespace: &'static str,
     lease: Duration,
     min_lookups: u32,
-    slots: Mutex<HashMap<String, Slot<V>>>,
+    /// Clients choose the keys, so the hasher must resist collisions.
+    slots: Mutex<LruCache<String, Slot<V>, RandomState>>,
 }
 
 /// The state of one key in memory.
@@ -175,7 +177,13 @@ impl<V: Serialize + DeserializeOwned> LeasedCache<V> {
         lease: Duration,
         min_lookups: u32,
     ) -> Self {
-        Self { store, namespace, lease, min_lookups, slots: Mutex::new(HashMap::new()) }
+        Self {
+            store,
+            namespace,
+            lease,
+            min_lookups,
+            slots: Mutex::new(LruCache::with_hasher(CAPACITY, RandomState::new())),
+        }
     }
 
     /// Looks for an unexpired entry in memory, then in Redis. Concurrent lookups of one key share
@@ -236,14 +244,6 @@ impl<V: Serialize + DeserializeOwned> LeasedCache<V> {
     fn count_lookup(&self, key: &str) -> Arc<tokio::sync::Mutex<()>> {
         let mut slots = self.slots.lock();
         let now = Instant::now();
-        if slots.len() >= CAPACITY {
-            slots.retain(|_, slot| self.valid_value(slot).is_some());
-            // Freeing at least half keeps the scan above from running on every lookup.
-            if slots.len() > CAPACITY / 2 {
-                slots.clear();
-            }
-        }
-
         let slot = slots.entry(key.to_owned()).or_insert_with(|| Slot {
             entry: None,
             lookups: 0,

@@ -34,7 +34,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
-use trued_db::{Database, components};
+use trued_db::Database;
+use trued_db::access::component_status::saturation;
 use trued_model::placement::Placement;
 use trued_model::rng::Rng;
 use trued_replication::creation::{CreationQuota, RepositoryCreator};
@@ -119,7 +120,6 @@ impl Router {
             creator: RepositoryCreator {
                 database: self.database,
                 agents: self.agents,
-                enabled: settings.auto_create,
                 quota: CreationQuota::new(settings.auto_create_per_hour),
                 placement: self.placement,
             },
@@ -275,7 +275,7 @@ async fn report_saturation(
     let mut ticker = Ticker::delayed(&stop);
     while ticker.tick(SATURATION_REPORT_INTERVAL).await {
         let Some(saturation) = limits.saturation() else { continue };
-        let record = components::record_saturation(&db, &name, &saturation);
+        let record = saturation::record(&db, &name, &saturation);
         if let Some(Err(error)) = stop.run_until_cancelled(record).await {
             tracing::debug!(error = &error as &dyn std::error::Error, "cannot record saturation");
         }

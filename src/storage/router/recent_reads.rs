@@ -8,8 +8,9 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
+use trued_db::Database;
 use trued_db::error::format_chain;
-use trued_db::{Database, use_times};
+use trued_db::serving::use_times;
 use trued_model::id::RepositoryId;
 use trued_runtime::periodic::Ticker;
 

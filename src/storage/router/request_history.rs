@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
+use trued_db::Database;
 use trued_db::error::format_chain;
-use trued_db::{Database, request_minutes};
-use trued_model::trend::{RequestCounts, RequestKind};
+use trued_db::serving::request_minutes;
+use trued_model::request_counts::{RequestCounts, RequestKind};
 use trued_replication::request_tally::RequestTally;
 use trued_runtime::periodic::Ticker;
 

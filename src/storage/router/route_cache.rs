@@ -12,18 +12,22 @@ use super::RouteCacheSettings;
 use super::leased_cache::{Fill, LeaseStore, LeasedCache, Lookup};
 use crate::metrics::RouterMetrics;
 use crate::target::GitRequestTarget;
+use hashlink::LruCache;
 use parking_lot::Mutex;
-use std::collections::{HashMap, VecDeque};
+use std::collections::VecDeque;
+use std::hash::RandomState;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
+use trued_db::engine::health::DatabaseState;
 use trued_db::error::format_chain;
-use trued_db::health::DatabaseState;
-use trued_db::routing::{self, Route};
+use trued_db::serving::routing::{self, Route};
 use trued_db::{Database, route_leases};
 use trued_runtime::periodic::Ticker;
 
+/// Number of cached repositories. Each takes about a kilobyte.
+const CAPACITY: usize = 50_000;
 /// Lookup timeout, after which the database is considered down.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// While the database is down, one request per interval retries it.
@@ -56,7 +60,7 @@ pub struct RouteCache {
 /// The cached routes and the current database outage, under one lock.
 #[derive(Debug)]
 struct CacheState {
-    routes: CacheGenerations,
+    routes: KnownRoutes,
     outage: Option<Outage>,
 }
 
@@ -67,13 +71,11 @@ struct Outage {
     last_tried: Instant,
 }
 
-/// Routes by the repository's own name, in two generations. The older one is dropped at once, so no
-/// LRU order is needed.
+/// Routes by the repository's own name.
 #[derive(Debug)]
-struct CacheGenerations {
-    generation_size: usize,
-    current: HashMap<String, CachedRoute>,
-    previous: HashMap<String, CachedRoute>,
+struct KnownRoutes {
+    /// Clients choose the names, so the hasher must resist collisions.
+    by_name: LruCache<String, CachedRoute, RandomState>,
     /// Recent invalidations, oldest first. Results of lookups that started before one are stale.
     invalidated: VecDeque<(Instant, String)>,
 }
@@ -87,8 +89,7 @@ struct CachedRoute {
 
 impl RouteCache {
     pub fn new(db: Database, settings: &RouteCacheSettings, metrics: Arc<RouterMetrics>) -> Self {
-        let generation_size = settings.capacity.div_ceil(2);
-        let routes = CacheGenerations::new(generation_size);
+        let routes = KnownRoutes::new(CAPACITY);
         Self {
             db,
             max_stale: settings.max_stale,
@@ -302,12 +303,10 @@ impl CacheState {
     }
 }
 
-impl CacheGenerations {
-    fn new(generation_size: usize) -> Self {
+impl KnownRoutes {
+    fn new(capacity: usize) -> Self {
         Self {
-            generation_size,
-            current: HashMap::new(),
-            previous: HashMap::new(),
+            by_name: LruCache::with_hasher(capacity, RandomState::new()),
             invalidated: VecDeque::new(),
         }
     }
@@ -319,22 +318,18 @@ impl CacheGenerations {
         if requested != name && self.get(requested).is_some_and(|entry| entry.at <= at) {
             self.invalidate(requested, Instant::now());
         }
-        if self.generation_size == 0 || self.invalidated_since(name, at) {
+        if self.invalidated_since(name, at) {
             return;
         }
-        if self.current.len() >= self.generation_size && !self.current.contains_key(name) {
-            self.previous = std::mem::take(&mut self.current);
-        }
-        self.current.insert(name.to_owned(), CachedRoute { route: Arc::clone(route), at });
+        self.by_name.insert(name.to_owned(), CachedRoute { route: Arc::clone(route), at });
     }
 
     fn get(&self, name: &str) -> Option<&CachedRoute> {
-        self.current.get(name).or_else(|| self.previous.get(name))
+        self.by_name.peek(name)
     }
 
     fn invalidate(&mut self, name: &str, now: Instant) {
-        self.current.remove(name);
-        self.previous.remove(name);
+        self.by_name.remove(name);
         while self.invalidated.front().is_some_and(|(at, _)| *at + INVALIDATION_RETENTION < now) {
             self.invalidated.pop_front();
         }
@@ -376,7 +371,7 @@ mod tests {
 
     #[test]
     fn does_not_serve_stale_routes() {
-        let routes = CacheGenerations::new(10);
+        let routes = KnownRoutes::new(10);
         let mut state = CacheState { routes, outage: None };
         let target = target("a.git");
         let cached_at = Instant::now();
@@ -401,7 +396,7 @@ mod tests {
 
     #[test]
     fn git_suffix_is_optional_unless_it_names_another_repository() {
-        let routes = CacheGenerations::new(10);
+        let routes = KnownRoutes::new(10);
         let mut state = CacheState { routes, outage: None };
         let now = Instant::now();
         let found = |state: &CacheState, name: &str| {
@@ -432,7 +427,7 @@ mod tests {
 
     #[test]
     fn ignores_lookup_that_raced_with_invalidation() {
-        let mut cache = CacheGenerations::new(10);
+        let mut cache = KnownRoutes::new(10);
         let lookup_started = Instant::now();
         let after = |seconds| lookup_started + Duration::from_secs(seconds);
         cache.invalidate("x", after(1));
@@ -452,10 +447,10 @@ mod tests {
 
     #[test]
     fn cache_is_bounded_and_keeps_recent_entries() {
-        let mut cache = CacheGenerations::new(10);
+        let mut cache = KnownRoutes::new(10);
         for n in 0..1_000 {
             cache.put(&n.to_string(), &route(n, &n.to_string()), Instant::now());
-            assert!(cache.current.len() + cache.previous.len() <= 20);
+            assert!(cache.by_name.len() <= 10);
         }
         assert!((990..1_000).all(|n| cache.get(&n.to_string()).is_some()));
         cache.invalidate("999", Instant::now());

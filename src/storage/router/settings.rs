@@ -45,11 +45,6 @@ settings_section! {
         #[format(TrustedProxies::format())]
         trusted_proxies: TrustedProxies = TrustedProxies::default(),
 
-        /// Address for a router's `/livez`, `/readyz` and `/metrics` endpoints, which use plain
-        /// HTTP without authentication. Empty disables them.
-        #[format(optional(address()))]
-        metrics_listen: Option<SocketAddr> = None,
-
         /// Public base URL of the routers, such as `https://git.example`, shown by `repo show`. If
         /// empty, no clone URL is shown except under `trued up`. A router that allows anonymous
         /// access on loopback accepts only loopback names and this URL's host in the Host header.
@@ -83,7 +78,8 @@ settings_section! {
         per_try_timeout: Duration = Duration::from_secs(4),
 
         /// Whether a ref listing that is slower than 99% of recent ones is also sent to another
-        /// replica. This hides a frozen fileserver and adds at most 2% to the listings.
+        /// replica. This hides a frozen fileserver and adds at most 2% to the listings, plus two
+        /// per second.
         #[format(boolean())]
         hedge_listings: bool = true,
 
@@ -108,12 +104,6 @@ settings_section! {
         /// are not advertised, and pushes to them are rejected. The API can still update them.
         #[format(hidden_refs())]
         hide_refs: HiddenRefs = HiddenRefs::default(),
-
-        /// How long a client may accept no response data before the router disconnects it. A slow
-        /// client that keeps reading has no time limit. Agents end a read that stalls for an hour,
-        /// regardless of this setting.
-        #[format(positive_duration())]
-        send_timeout: Duration = Duration::from_mins(5),
 
         /// Whether anonymous clients may read every repository. `trued up` allows it on loopback
         /// unless this is set.
@@ -151,6 +141,9 @@ settings_section! {
         shutdown_grace: Duration = Duration::from_secs(30),
     }
     internal {
+        /// How long a client may accept no response data before the router disconnects it.
+        send_timeout: Duration = Duration::from_mins(5),
+
         /// The budget that `client_memory` sizes. The whole process shares it.
         memory: MemoryBudget = MemoryBudget::process(),
     }
@@ -221,10 +214,6 @@ settings_section! {
         /// A majority of the replicas must respond. Pushes always need the database.
         #[format(duration())]
         max_stale: Duration = Duration::from_mins(5),
-
-        /// Number of repositories in a router's route cache. Each entry takes about a kilobyte.
-        #[format(count(0..=10_000_000))]
-        capacity: usize = 50_000,
     }
 }
 

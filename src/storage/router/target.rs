@@ -1,7 +1,7 @@
 //! Parses the URLs of Git over HTTP, and rejects names that no repository can have.
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str};
-use trued_db::routing::Route;
+use trued_db::serving::routing::Route;
 use trued_model::wire::read::ReadService;
 
 /// The characters of a repository name that are escaped in a URL.

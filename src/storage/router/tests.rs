@@ -13,13 +13,15 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 use tokio::net::TcpListener;
 use trued_db::scratch::ScratchDatabase;
-use trued_db::{fileservers, repositories};
+use trued_db::storage::repositories;
+use trued_db::topology::fileservers;
 use trued_model::ByteSize;
 use trued_model::checksum::{Checksum, ChecksumKey};
 use trued_model::fleet::ObjectFormat;
 use trued_model::grant::{GRANT_HEADER, Role};
 use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::rng::Rng;
+use trued_model::token::TokenKind;
 use trued_model::wire::read::{
     CloneFilter, FailureKind, FailureReport, Frame, GitFailure, RefState,
 };
@@ -199,7 +201,7 @@ async fn agent(shutdown: &Shutdown, number: u8, behaviour: AgentBehaviour) -> (F
 }
 
 pub(super) const ROUTE_CACHE: crate::RouteCacheSettings =
-    crate::RouteCacheSettings { max_stale: Duration::from_mins(1), capacity: 100 };
+    crate::RouteCacheSettings { max_stale: Duration::from_mins(1) };
 
 pub(super) fn settings() -> RouterSettings {
     RouterSettings {
@@ -480,7 +482,7 @@ async fn read_is_recorded_by_the_end_of_shutdown() {
     fixture.shutdown.finish(Duration::from_secs(5)).await;
     let db = fixture.scratch.database();
     let id = repositories::by_name(db, "team/it").await.unwrap().unwrap().id;
-    let times = trued_db::use_times::of(db, id).await.unwrap().unwrap();
+    let times = trued_db::serving::use_times::of(db, id).await.unwrap().unwrap();
     assert_eq!(times.last_read_at, Some(times.last_used_at));
     fixture.close().await;
 }
@@ -518,7 +520,7 @@ async fn forbidden_repository_looks_like_missing_one() {
     let fixture =
         Fixture::start(&[AgentBehaviour::Serve], Authorizer::new(None, None), settings()).await;
     let token = create_token(fixture.scratch.database(), 1, Access::Read, "other/*", None).await;
-    let unknown = trued_model::git_token::encode(&[2; 32]);
+    let unknown = TokenKind::Git.encode(&[2; 32]);
     let client = trued_testkit::http::http_client();
     let discover = async |name: &str, service: &str, secret: Option<&str>| {
         let request = client.get(format!("{}/{name}/info/refs?service={service}", fixture.url));
@@ -616,7 +618,7 @@ async fn a_former_name_reveals_nothing_without_access_to_the_current_name() {
     .await;
     let db = fixture.scratch.database();
     let factors = trued_model::revision::ReplicationPolicy { default: 1, minimum: 1 };
-    trued_db::fleet_settings::set_factors(db, factors).await.unwrap();
+    trued_db::policy::fleet_settings::set_factors(db, factors).await.unwrap();
     let valid = create_token(db, 1, Access::Write, "team/*", None).await;
     repositories::rename(db, RepositoryId(1), "secret/it").await.unwrap();
     let client = trued_runtime::http::plain_client_builder().unwrap().build().unwrap();

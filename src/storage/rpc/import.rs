@@ -1,26 +1,20 @@
-//! Streams imports to agents under grants signed by the API, and creates replicas under the
-//! client's own grants.
+//! Creates a replica from a pack and a ref list.
 
-use super::request::{self, AgentRequest, parse_json};
+use super::request::parse_json;
 use super::{AgentClient, CallError};
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
-use trued_model::checksum::RefTarget;
 use trued_model::fleet::ObjectFormat;
 use trued_model::grant::Endpoint;
 use trued_model::id::RepositoryId;
-use trued_model::key::PublicKey;
-use trued_model::push::INITIAL_HEAD;
 use trued_model::wire::query::PackQuery;
 use trued_model::wire::route::Invocation;
-use trued_model::wire::{ImportRequest, ImportResponse, PackResponse, ReplicaIdentity, calls};
-use trued_runtime::mtls::{Identity, PinnedClients};
+use trued_model::wire::{ImportRequest, ImportResponse, PackResponse, calls};
+use trued_runtime::body::ByteStream;
 
 /// Minimum assumed indexing rate in bytes per second. Determines how long an agent may take after
 /// the last byte of a pack.
@@ -28,115 +22,47 @@ const MIN_INDEX_BYTES_PER_SECOND: u64 = 1024 * 1024;
 /// Timeout for installing refs and walking objects. Matches the agent's own limit for git.
 const FINISH_TIMEOUT: Duration = Duration::from_hours(12);
 
-/// Streams an import to agents under grants that the API delegates to this client's key.
-#[derive(Debug, Clone)]
-pub struct Importer {
-    clients: Arc<PinnedClients>,
-}
+/// An [`ImportRequest`] whose calls share one body, because a ref list can be very long.
+#[derive(Debug)]
+pub struct EncodedImport(Invocation);
 
-impl Importer {
-    /// Creates a client with an ephemeral key.
-    pub fn new() -> anyhow::Result<Self> {
-        Ok(Self { clients: request::clients(Identity::ephemeral()?) })
-    }
-
-    /// Returns the key that grants must name as their holder.
-    pub fn public_key(&self) -> PublicKey {
-        self.clients.identity().public_key()
-    }
-
-    /// Streams a pack to an agent's staging directory. Times out if the agent reads nothing for
-    /// `idle_timeout`.
-    pub async fn pack(
-        &self,
-        agent: &Endpoint,
-        grant: &str,
-        id: RepositoryId,
-        object_format: ObjectFormat,
-        pack: reqwest::Body,
-        idle_timeout: Duration,
-    ) -> Result<PackResponse, CallError> {
-        let call = Invocation::new(calls::UploadImportPack, id, &PackQuery { object_format });
-        let request = AgentRequest::new(&self.clients, agent, grant, &call);
-        upload(agent, request, pack, idle_timeout).await
-    }
-
-    /// Finishes an import on one agent.
-    pub async fn finish(
-        &self,
-        agent: &Endpoint,
-        grant: &str,
-        id: RepositoryId,
-        request: &ImportRequest,
-    ) -> Result<ImportResponse, CallError> {
-        let call = Invocation::new(calls::FinishImport, id, request);
-        let agent_request = AgentRequest::new(&self.clients, agent, grant, &call);
-        parse_json(agent, &agent_request.send_within(FINISH_TIMEOUT).await?)
-    }
-}
-
-/// Sends `pack` as the body of `request`. Times out if the agent reads nothing for `idle_timeout`.
-async fn upload(
-    agent: &Endpoint,
-    request: AgentRequest<'_>,
-    pack: reqwest::Body,
-    idle_timeout: Duration,
-) -> Result<PackResponse, CallError> {
-    let progress = UploadProgress { last_read: Some(Instant::now()), bytes: 0, ended: false };
-    let progress = Arc::new(Mutex::new(progress));
-    let body = reqwest::Body::wrap_stream(track_progress(pack, Arc::clone(&progress)));
-    tokio::select! {
-        response = request.body(body).send_bytes() => parse_json(agent, &response?),
-        after = wait_for_stall(&progress, idle_timeout) => {
-            Err(CallError::TimedOut { fileserver: agent.name.clone(), after })
-        }
+impl EncodedImport {
+    pub fn new(request: &ImportRequest) -> Self {
+        Self(Invocation::new(calls::FinishImport, request.identity.repository, request))
     }
 }
 
 impl AgentClient {
-    /// Like [`Importer::pack`], under this client's own grant.
+    /// Streams a pack to an agent's staging directory. Times out if the agent reads nothing for
+    /// `idle_timeout`.
     pub async fn import_pack(
         &self,
         agent: &Endpoint,
         id: RepositoryId,
         object_format: ObjectFormat,
-        pack: reqwest::Body,
+        pack: ByteStream,
         idle_timeout: Duration,
     ) -> Result<PackResponse, CallError> {
         let call = Invocation::new(calls::UploadImportPack, id, &PackQuery { object_format });
-        upload(agent, self.request(agent, &call), pack, idle_timeout).await
+        let progress = UploadProgress { last_read: Some(Instant::now()), bytes: 0, ended: false };
+        let progress = Arc::new(Mutex::new(progress));
+        let body = reqwest::Body::wrap_stream(track_progress(pack, Arc::clone(&progress)));
+        let request = self.request(agent, &call).body(body);
+        tokio::select! {
+            response = request.send_bytes() => parse_json(agent, &response?),
+            after = wait_for_stall(&progress, idle_timeout) => {
+                Err(CallError::TimedOut { fileserver: agent.name.clone(), after })
+            }
+        }
     }
 
-    /// Like [`Importer::finish`], under this client's own grant.
+    /// Writes the refs beside the staged pack, and publishes the replica.
     pub async fn finish_import(
         &self,
         agent: &Endpoint,
-        request: &ImportRequest,
+        import: &EncodedImport,
     ) -> Result<ImportResponse, CallError> {
-        let call = Invocation::new(calls::FinishImport, request.identity.repository, request);
-        parse_json(agent, &self.request(agent, &call).send_within(FINISH_TIMEOUT).await?)
-    }
-
-    /// Creates an empty replica of a new repository.
-    pub async fn create(
-        &self,
-        agent: &Endpoint,
-        id: RepositoryId,
-        name: &str,
-        object_format: ObjectFormat,
-        replication_factor: u32,
-    ) -> Result<ImportResponse, CallError> {
-        let identity = ReplicaIdentity {
-            repository: id,
-            name: name.to_owned(),
-            object_format,
-            replication_factor,
-            version: 1,
-        };
-        let refs = STANDARD.encode(format!("HEAD ref:{INITIAL_HEAD}\n"));
-        let request =
-            ImportRequest { identity, head: RefTarget::Symbolic(INITIAL_HEAD.to_owned()), refs };
-        self.call(calls::FinishImport, agent, id, &request).await
+        parse_json(agent, &self.request(agent, &import.0).send_within(FINISH_TIMEOUT).await?)
     }
 }
 
@@ -169,11 +95,10 @@ impl UploadProgress {
 /// Wraps the pack stream to track progress. A poll for the next chunk means that the agent consumed
 /// the previous one.
 fn track_progress(
-    pack: reqwest::Body,
+    pack: ByteStream,
     progress: Arc<Mutex<UploadProgress>>,
-) -> impl Stream<Item = Result<Bytes, axum::Error>> {
-    let stream = axum::body::Body::new(pack).into_data_stream();
-    futures::stream::unfold((stream, progress), |(mut stream, progress)| async move {
+) -> impl Stream<Item = std::io::Result<Bytes>> {
+    futures::stream::unfold((pack, progress), |(mut stream, progress)| async move {
         progress.lock().last_read = None;
         let chunk = stream.next().await;
         progress.lock().record(chunk.as_ref().and_then(|chunk| chunk.as_ref().ok()));

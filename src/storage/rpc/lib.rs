@@ -7,7 +7,6 @@
 //! overall limit. Disconnecting cancels the operation on the agent.
 
 pub mod batch;
-pub mod budget;
 mod error_class;
 mod import;
 mod operation;
@@ -19,7 +18,7 @@ mod request;
 mod retry;
 
 pub use error_class::ErrorClass;
-pub use import::Importer;
+pub use import::EncodedImport;
 pub use operation::stalled;
 pub use push::{PushedObjects, UnreadIngest};
 pub use read::{Frames, GitReadOptions, UnreadRefs};
@@ -74,7 +73,7 @@ pub struct AgentClient {
     fleet: Arc<str>,
     component: Arc<str>,
     key: Arc<ed25519_dalek::SigningKey>,
-    budget: Arc<budget::RetryBudget>,
+    budget: Arc<tower::retry::budget::TpsBudget>,
     clock: clock::DatabaseClock,
 }
 
@@ -110,7 +109,7 @@ impl AgentClient {
             fleet: credentials.fleet.as_str().into(),
             component: credentials.component.id.as_str().into(),
             key: Arc::new(key),
-            budget: Arc::default(),
+            budget: Arc::new(retry::new_budget()),
             clock: clock::DatabaseClock::default(),
         })
     }

@@ -2,10 +2,10 @@
 //!
 //! Signing is deterministic, so the text of an equal grant is what signing would produce again.
 
-use std::collections::HashMap;
 use std::time::Duration;
 
 use ed25519_dalek::SigningKey;
+use hashlink::LruCache;
 use parking_lot::Mutex;
 use trued_model::grant::Grant;
 use trued_model::id::RepositoryId;
@@ -19,8 +19,13 @@ const MAX_GRANTS: usize = 1_024;
 type Target = (Option<RepositoryId>, String);
 
 /// The latest grant for each target, and its signed text.
-#[derive(Default)]
-pub(super) struct ReadGrants(Mutex<HashMap<Target, (Grant, String)>>);
+pub(super) struct ReadGrants(Mutex<LruCache<Target, (Grant, String)>>);
+
+impl Default for ReadGrants {
+    fn default() -> Self {
+        Self(Mutex::new(LruCache::new(MAX_GRANTS)))
+    }
+}
 
 impl ReadGrants {
     /// `key` must be the same in every call.
@@ -34,11 +39,7 @@ impl ReadGrants {
         }
 
         let text = grant.sign(key);
-        let mut grants = self.0.lock();
-        if grants.len() >= MAX_GRANTS {
-            grants.clear();
-        }
-        grants.insert(target, (grant, text.clone()));
+        self.0.lock().insert(target, (grant, text.clone()));
         text
     }
 }

@@ -5,13 +5,13 @@
 //! the buffer passes between two tasks, so a small one costs CPU time. A few responses at a time
 //! therefore get a large buffer, and the others a small one.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
 use axum::http::{Request, Uri};
 use futures::StreamExt as _;
+use hashlink::LruCache;
 use hyper_rustls::{HttpsConnector, MaybeHttpsStream};
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
@@ -45,13 +45,16 @@ type ReadClient = Client<Connector, reqwest::Body>;
 /// agent never carries a request for another.
 pub(super) struct ReadPool {
     /// Indexed by agent keys and buffer size.
-    clients: Mutex<HashMap<(Vec<PublicKey>, usize), ReadClient>>,
+    clients: Mutex<LruCache<(Vec<PublicKey>, usize), ReadClient>>,
     large_buffers: Arc<Semaphore>,
 }
 
 impl Default for ReadPool {
     fn default() -> Self {
-        Self { clients: Mutex::default(), large_buffers: Semaphore::new(MAX_LARGE_BUFFERS).into() }
+        Self {
+            clients: Mutex::new(LruCache::new(MAX_CLIENTS)),
+            large_buffers: Semaphore::new(MAX_LARGE_BUFFERS).into(),
+        }
     }
 }
 
@@ -106,9 +109,6 @@ impl ReadPool {
             .http1_max_buf_size(buffer_size)
             .build(Connector::new(Timeout::new(tls, CONNECT_TIMEOUT)));
 
-        if clients.len() >= MAX_CLIENTS {
-            clients.clear();
-        }
         clients.insert(index, client.clone());
         Ok(client)
     }

@@ -1,16 +1,26 @@
 //! Retries idempotent calls, so that a restarting or briefly busy agent does not fail a repair or a
 //! read. Retries are limited per call and by a process-wide budget.
 
-use super::budget::RetryBudget;
 use super::{AgentClient, CallError, ErrorClass};
 use std::time::Duration;
+use tower::retry::budget::{Budget as _, TpsBudget};
 use trued_model::backoff::Backoff;
 
 const MAX_RETRIES: u32 = 3;
 const BACKOFF: Backoff = Backoff::uncapped(Duration::from_millis(200));
+/// Longest time for which a request or a retry counts towards the budget.
+const BUDGET_WINDOW: Duration = Duration::from_secs(10);
+/// Retries per request. A count per call alone would multiply the load on a failing fleet.
+const BUDGET_RATIO: f32 = 0.2;
+/// Retries per second that need no requests to earn them.
+const RESERVE_PER_SECOND: u32 = 20;
+
+pub(super) fn new_budget() -> TpsBudget {
+    TpsBudget::new(BUDGET_WINDOW, RESERVE_PER_SECOND, BUDGET_RATIO)
+}
 
 impl AgentClient {
-    pub fn budget(&self) -> &RetryBudget {
+    pub fn budget(&self) -> &TpsBudget {
         &self.budget
     }
 
@@ -24,9 +34,7 @@ impl AgentClient {
         loop {
             match call().await {
                 Err(error)
-                    if retry < MAX_RETRIES
-                        && is_retryable(&error)
-                        && self.budget.try_withdraw() =>
+                    if retry < MAX_RETRIES && is_retryable(&error) && self.budget.withdraw() =>
                 {
                     let error = &error as &dyn std::error::Error;
                     tracing::debug!(error, "retrying agent call");
@@ -42,4 +50,18 @@ impl AgentClient {
 /// Whether to retry. A call that timed out has used up its time and is not retried.
 const fn is_retryable(error: &CallError) -> bool {
     matches!(error.class(), ErrorClass::Retry) && !matches!(error, CallError::TimedOut { .. })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn total_failure_adds_the_reserve_and_a_fifth_of_the_load() {
+        let budget = new_budget();
+        let available = || (0..1_000).filter(|_| budget.withdraw()).count();
+        assert_eq!(available(), 200);
+        (0..500).for_each(|_| budget.deposit());
+        assert_eq!(available(), 100);
+    }
 }

@@ -23,6 +23,7 @@ use trued_model::wire::{
     ChecksumRequest, ChecksumResponse, CopyResponse, ImportRequest, InventoryPage, PackResponse,
     PackStats, QuarantineRequest, ReplicaIdentity, ReplicateRequest, RpcErrorCode, StreamMessage,
 };
+use trued_runtime::body::ByteStream;
 use trued_testkit::agent::serve_agent;
 use trued_testkit::{mtls, wait_for};
 
@@ -434,21 +435,20 @@ async fn idle_or_cancelled_operation_disconnects() {
 async fn send(
     agent: &StubAgent,
     id: i64,
-    body: reqwest::Body,
+    body: ByteStream,
     idle_timeout: Duration,
 ) -> Result<PackResponse, CallError> {
-    let importer = Importer::new().unwrap();
-    importer
-        .pack(&agent.endpoint, "grant", RepositoryId(id), ObjectFormat::Sha256, body, idle_timeout)
+    client()
+        .import_pack(&agent.endpoint, RepositoryId(id), ObjectFormat::Sha256, body, idle_timeout)
         .await
 }
 
-fn chunks(count: usize, pause: Duration) -> reqwest::Body {
+fn chunks(count: usize, pause: Duration) -> ByteStream {
     let chunks = futures::stream::iter(0..count).then(move |_| async move {
         tokio::time::sleep(pause).await;
         Ok::<_, std::io::Error>(Bytes::from(vec![0; 64 * 1024]))
     });
-    reqwest::Body::wrap_stream(chunks)
+    chunks.boxed()
 }
 
 #[tokio::test]
@@ -494,9 +494,8 @@ async fn import_finish_reports_invalid_response() {
     };
     let request =
         ImportRequest { identity, head: RefTarget::Object("1".repeat(40)), refs: String::new() };
-    let importer = Importer::new().unwrap();
     let mut wrong = agent.endpoint.clone();
     wrong.url.push_str("nowhere");
-    let error = importer.finish(&wrong, "grant", ID, &request).await.unwrap_err();
+    let error = client().finish_import(&wrong, &EncodedImport::new(&request)).await.unwrap_err();
     assert!(matches!(error, CallError::InvalidResponse { .. }), "{error}");
 }

@@ -1,12 +1,12 @@
 //! Routes the HTTP requests for an upstream, both ours and git's: through a proxy or directly, and
 //! only to the addresses that its [`AddressPolicy`] allows.
 
-use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
+use hashlink::LruCache;
 use parking_lot::Mutex;
 use percent_encoding::percent_decode_str;
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
@@ -35,7 +35,7 @@ pub(crate) struct Connector {
     proxies: Proxies,
     tls: ClientConfig,
     /// One client for each origin, because a resolver sees neither the scheme nor the port.
-    clients: Mutex<HashMap<String, Client>>,
+    clients: Mutex<LruCache<String, Client>>,
 }
 
 impl Connector {
@@ -53,7 +53,7 @@ impl Connector {
             proxies: options.outbound.proxies.clone(),
             // Redirects and LFS downloads may use HTTPS even if the upstream does not.
             tls: options.outbound.roots.tls_config(&Url::parse("https://localhost")?)?,
-            clients: Mutex::default(),
+            clients: Mutex::new(LruCache::new(MAX_CLIENTS)),
         })
     }
 
@@ -88,11 +88,7 @@ impl Connector {
         };
         let client = builder.build()?;
 
-        let mut clients = self.clients.lock();
-        if clients.len() >= MAX_CLIENTS {
-            clients.clear();
-        }
-        clients.insert(origin, client.clone());
+        self.clients.lock().insert(origin, client.clone());
         Ok(client)
     }
 

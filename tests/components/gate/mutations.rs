@@ -106,7 +106,7 @@ async fn assert_refused(mutations: &[Mutation]) {
             Blocks => "--accept blocked".to_owned(),
         };
         let is_gate = |kind| {
-            kind == ErrorKind::Forbidden || (kind == ErrorKind::Unsafe && matches!(harm, Blocks))
+            kind == ErrorKind::NeedsAdmin || (kind == ErrorKind::Unsafe && matches!(harm, Blocks))
         };
         match fleet.try_apply(edit(goal, from, to)).await.map(|applied| applied.message) {
             Err(error) if is_gate(error.kind) && error.message.contains(&expected) => {}

@@ -1,12 +1,11 @@
 //! The API without a controller, which would act on the findings under test.
 
-use super::doubles::{AcceptingStorage, IdleSimulator, fixed_goals};
-use ed25519_dalek::SigningKey;
+use super::doubles::{AcceptingStorage, IdleSimulator, creator, fixed_goals};
 use std::sync::Arc;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use trued_admin::Admin;
-use trued_admin::monitoring::health_checks::GracePeriods;
+use trued_admin::state::GracePeriods;
 use trued_api::ApiState;
 use trued_api::auth::AuthConfig;
 use trued_db::Database;
@@ -32,16 +31,14 @@ pub async fn serve(db: &Database, tasks: &Shutdown) -> String {
         storage: Arc::new(AcceptingStorage),
         fleet: "fleet".into(),
         component_id: "ctl-1".into(),
-        signing_key: Arc::new(SigningKey::from_bytes(&[1; 32])),
         checksum_key: ChecksumKey { id: 1, secret: [7; 32] },
         clone_base: String::new(),
         ssh_base: String::new(),
         lfs: None,
         max_utilization: 90,
-        placement: Arc::new(FirstAvailable),
-        outbox: None,
+        creator: creator(db.clone(), Arc::new(FirstAvailable)),
+        send_buffer: None,
         snapshot: Arc::default(),
-        drain_history: Arc::default(),
         rankings: Arc::default(),
         stopping: CancellationToken::new(),
     };

@@ -1,4 +1,4 @@
-//! Kills each process that takes part in a fork.
+//! Kills each process that takes part in a fork or an import.
 
 use super::history;
 use crate::batches::replica_rows;
@@ -7,7 +7,7 @@ use trued_testkit::engine::TestDatabase;
 use trued_testkit::fleet::TestFleet;
 use trued_testkit::git::{git, git_succeeds, output_text};
 use trued_testkit::process::{Process, trued};
-use trued_testkit::source::{references, try_references};
+use trued_testkit::source::{heavy, references, try_references};
 use trued_testkit::{secs, wait_until, wait_until_with_diagnostics};
 
 /// There is no worker, so nothing repairs a fork before it is checked.
@@ -17,6 +17,7 @@ const SETTINGS: &str = "[goals]\nschedule = \"0 0 0 1 1 *\"\n";
 enum Victim {
     /// The agent that has reached the failpoint.
     Agent,
+    Client,
     Coordinator,
     Everyone,
 }
@@ -53,6 +54,28 @@ fn a_crash_leaves_a_complete_fork_or_none() {
     abandoned_fork_is_not_adopted(&mut fleet, &source);
 }
 
+#[test]
+fn a_crash_leaves_a_complete_import_or_none() {
+    let directory = tempfile::tempdir().unwrap();
+    let database = TestDatabase::sqlite(directory.path());
+    let mut fleet = TestFleet::start(directory.path(), &database.url, 3, SETTINGS);
+    // More than the sockets buffer, so that a client is cut off within its pack.
+    let source = heavy(directory.path(), "source", 12 << 20);
+    git(&source, &["config", "pack.compression", "0"]);
+    for (name, point, victim) in [
+        ("cut", "import.planned", Victim::Client),
+        ("written", "import.written", Victim::Coordinator),
+        ("staged", "staging.publishing", Victim::Everyone),
+        ("degraded", "staging.publishing", Victim::Agent),
+    ] {
+        let command = ["repo", "import", source.to_str().unwrap(), "--name", name];
+        crash(&mut fleet, &command, point, victim);
+        assert_eq!(exists(&fleet, name), victim == Victim::Agent, "{name}");
+        repeat_until_it_exists(&fleet, name, &command);
+        assert_complete(&fleet, name, &source);
+    }
+}
+
 /// Whoever creates the name next may have no right to read the parent.
 fn abandoned_fork_is_not_adopted(fleet: &mut TestFleet, source: &Path) {
     crash_fork(fleet, "reused", "fork.written", Victim::Coordinator);
@@ -64,11 +87,14 @@ fn abandoned_fork_is_not_adopted(fleet: &mut TestFleet, source: &Path) {
     }
 }
 
-/// Holds a fork at the failpoint, kills the victim and restarts it.
 fn crash_fork(fleet: &mut TestFleet, name: &str, point: &str, victim: Victim) {
+    crash(fleet, &["repo", "fork", "parent", name], point, victim);
+}
+
+/// Holds a command at the failpoint, kills the victim and restarts it.
+fn crash(fleet: &mut TestFleet, command: &[&str], point: &str, victim: Victim) {
     std::fs::write(fleet.failpoints_file(), format!("{point} stop")).unwrap();
-    let mut client =
-        Process::start(trued().args(["--url", &fleet.url, "repo", "fork", "parent", name]));
+    let mut client = Process::start(trued().args(["--url", &fleet.url]).args(command));
     let has_stopped = || {
         let mut processes = fleet.agents.iter().chain(&fleet.controller);
         if processes.any(Process::is_stopped) { Ok(()) } else { Err(client.logs()) }
@@ -76,13 +102,18 @@ fn crash_fork(fleet: &mut TestFleet, name: &str, point: &str, victim: Victim) {
     let what = format!("a process stops at {point}");
     wait_until_with_diagnostics(&what, secs(120), has_stopped, || fleet.logs());
 
+    if victim == Victim::Client {
+        client.kill();
+        fleet.controller.as_ref().unwrap().signal("CONT");
+        return;
+    }
     if victim != Victim::Agent {
         client.kill();
         fleet.controller.as_mut().unwrap().kill();
     }
     for agent in &mut fleet.agents {
         match victim {
-            Victim::Coordinator => agent.signal("CONT"),
+            Victim::Client | Victim::Coordinator => agent.signal("CONT"),
             Victim::Agent if !agent.is_stopped() => {}
             Victim::Agent | Victim::Everyone => agent.kill(),
         }

@@ -89,7 +89,12 @@ impl PolicyFleet {
         self.fleet.run_ok(&["fileserver", "evacuate", &fileserver, "--reason", "a test"]);
         self.converge();
         assert_eq!(stored(), 0);
-        assert_eq!(succeeded() - before, replicas, "{}", self.fleet.run_unchecked(&["attempts"]));
+        assert_eq!(
+            succeeded() - before,
+            replicas,
+            "{}",
+            self.fleet.run_unchecked(&["backlog", "--attempts"])
+        );
     }
 
     /// Returns the number of zones in which a repository has replicas.
@@ -144,7 +149,7 @@ fn losing_any_zone_keeps_repositories_available_and_copies_nothing() {
     assert_eq!(test.zone_count("meanwhile"), 3);
 
     // The surplus replica would otherwise stay for an hour, and need no copy in an evacuation.
-    test.fleet.run_ok(&["repo", "set-replicas", "meanwhile", "4"]);
+    test.fleet.run_ok(&["repo", "set", "meanwhile", "--replicas", "4"]);
     test.assert_evacuation_copies_once(
         test.holders("a")[0],
         &[&NAMES[..], &["meanwhile"]].concat(),

@@ -164,8 +164,6 @@ fn status_of(agent: &AgentState) -> AgentStatus {
         public_key: agent.public_key,
         locks_removed: 0,
         bytes_per_second: 0,
-        highest_repair_epoch: 0,
-        highest_push_epoch: 0,
         highest_repository: RepositoryId(0),
         saturation: None,
         traffic,

@@ -3,12 +3,12 @@
 agent:
   args: [agent, --root, /var/lib/trued/replicas, --listen, "0.0.0.0:7090"]
   settings:
-    TRUED_AGENT__METRICS_LISTEN: 0.0.0.0:7099
+    TRUED_TELEMETRY__METRICS_LISTEN: 0.0.0.0:7099
   ports: {agent: 7090}
 controller:
   args: [serve]
   settings:
-    TRUED_HTTP__METRICS_LISTEN: 0.0.0.0:7099
+    TRUED_TELEMETRY__METRICS_LISTEN: 0.0.0.0:7099
     TRUED_JOIN__LISTEN: 0.0.0.0:7081
     {{- if .Values.controller.tlsSecret }}
     TRUED_HTTP__LISTEN: 0.0.0.0:7080
@@ -22,12 +22,12 @@ controller:
 worker:
   args: [worker]
   settings:
-    TRUED_WORKER__METRICS_LISTEN: 0.0.0.0:7099
+    TRUED_TELEMETRY__METRICS_LISTEN: 0.0.0.0:7099
   ports: {}
 router:
   args: [router, --listen, "0.0.0.0:7070"]
   settings:
-    TRUED_ROUTER__METRICS_LISTEN: 0.0.0.0:7099
+    TRUED_TELEMETRY__METRICS_LISTEN: 0.0.0.0:7099
     TRUED_SSH__LISTEN: 0.0.0.0:7022
     {{- if .Values.router.tlsSecret }}
     TRUED_ROUTER__CERTIFICATE: /run/trued/tls/tls.crt

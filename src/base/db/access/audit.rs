@@ -1,18 +1,18 @@
 //! The audit log: who changed what, and why.
 
+use futures::future::BoxFuture;
 use sqlx::types::Json;
 use trued_model::Timestamp;
-use trued_model::circuit_breaker::CircuitBreaker;
+use trued_model::audit::AuditAction;
 
-use crate::engine::transaction::Tx;
-use crate::{Database, Result, SqlContext};
+use crate::engine::transaction::{BegunTransaction, Transactional, Tx};
+use crate::{Database, Result};
 
-/// An operator action to record.
+/// An action to record.
 #[derive(Debug, Clone)]
 pub struct AuditEvent<'a> {
     pub actor: &'a str,
-    /// The action, for example `fileserver.quiesce`.
-    pub action: &'a str,
+    pub action: AuditAction,
     /// Name of the affected object.
     pub subject: &'a str,
     pub reason: Option<&'a str>,
@@ -20,21 +20,27 @@ pub struct AuditEvent<'a> {
     pub detail: serde_json::Value,
 }
 
-/// An audit entry to be written in the same transaction as its change.
+impl AuditEvent<'_> {
+    pub(crate) async fn insert(&self, tx: &mut Tx) -> Result<()> {
+        PendingEntry::from(self).insert(tx).await
+    }
+}
+
+/// An [`AuditEvent`] that owns its text.
 #[derive(Debug)]
-pub(crate) struct PendingAuditEntry {
+struct PendingEntry {
     actor: String,
-    action: String,
+    action: AuditAction,
     subject: String,
     reason: Option<String>,
     detail: serde_json::Value,
 }
 
-impl From<&AuditEvent<'_>> for PendingAuditEntry {
+impl From<&AuditEvent<'_>> for PendingEntry {
     fn from(event: &AuditEvent<'_>) -> Self {
         Self {
             actor: event.actor.to_owned(),
-            action: event.action.to_owned(),
+            action: event.action,
             subject: event.subject.to_owned(),
             reason: event.reason.map(str::to_owned),
             detail: event.detail.clone(),
@@ -42,25 +48,8 @@ impl From<&AuditEvent<'_>> for PendingAuditEntry {
     }
 }
 
-impl PendingAuditEntry {
-    /// Records that a circuit breaker tripped or reset automatically. The breaker's row is deleted
-    /// soon after a reset, so only this entry explains why repairs stopped.
-    pub(crate) fn for_breaker(breaker: &CircuitBreaker) -> Self {
-        let (action, reason) = if breaker.tripped {
-            ("breaker.hold", breaker.reason.as_str())
-        } else {
-            ("breaker.clear", "its cause has cleared")
-        };
-        Self {
-            actor: "trued".to_owned(),
-            action: action.to_owned(),
-            subject: breaker.name.clone(),
-            reason: Some(reason.to_owned()),
-            detail: serde_json::json!({ "since": breaker.since }),
-        }
-    }
-
-    pub(crate) async fn insert(&self, tx: &mut Tx) -> Result<()> {
+impl PendingEntry {
+    async fn insert(&self, tx: &mut Tx) -> Result<()> {
         tx.query(
             r"/* audit::insert */
               INSERT INTO audit_log (at, actor, action, subject, reason, detail)
@@ -68,34 +57,58 @@ impl PendingAuditEntry {
                 FROM clock",
         )
         .bind(&self.actor)
-        .bind(&self.action)
+        .bind(self.action)
         .bind(&self.subject)
         .bind(&self.reason)
         .bind(Json(&self.detail))
         .execute()
-        .await
-        .sql_context("writing the audit log")?;
+        .await?;
         Ok(())
     }
 }
 
-/// Appends an entry for a change that has already been made.
+/// A database handle whose transaction commits together with its audit entries, or not at all.
+#[derive(Debug)]
+#[must_use = "nothing is recorded until a change is made through the handle"]
+pub struct Audited {
+    db: Database,
+    entries: Vec<PendingEntry>,
+}
+
+impl Audited {
+    pub fn new(db: &Database, events: &[AuditEvent<'_>]) -> Self {
+        Self { db: db.clone(), entries: events.iter().map(PendingEntry::from).collect() }
+    }
+}
+
+impl Transactional for Audited {
+    fn begin(&self) -> BoxFuture<'_, Result<BegunTransaction>> {
+        Box::pin(async {
+            let mut tx = Tx::begin(&self.db).await?;
+            for entry in &self.entries {
+                entry.insert(&mut tx).await?;
+            }
+            Ok(BegunTransaction(tx))
+        })
+    }
+
+    fn unaudited(&self) -> &Database {
+        &self.db
+    }
+}
+
+impl Database {
+    /// Returns a handle that records `event` with the change that is made through it.
+    pub fn with_audit(&self, event: &AuditEvent<'_>) -> Audited {
+        Audited::new(self, std::slice::from_ref(event))
+    }
+}
+
+/// Appends an entry for a change that is not one transaction.
 pub async fn append(db: &Database, event: &AuditEvent<'_>) -> Result<()> {
-    db.write(
-        r"/* audit::append */
-          INSERT INTO audit_log (at, actor, action, subject, reason, detail)
-          SELECT now, $1, $2, $3, $4, $5
-            FROM clock",
-    )
-    .bind(event.actor)
-    .bind(event.action)
-    .bind(event.subject)
-    .bind(event.reason)
-    .bind(Json(&event.detail))
-    .execute()
-    .await
-    .sql_context("appending to the audit log")?;
-    Ok(())
+    let mut tx = Tx::begin(db).await?;
+    event.insert(&mut tx).await?;
+    tx.commit().await
 }
 
 /// Maximum ID range scanned per page. A selective filter may need several pages.
@@ -116,6 +129,7 @@ pub struct AuditRecord {
     pub id: i64,
     pub at: Timestamp,
     pub actor: String,
+    /// Not an [`AuditAction`], because another version may have written the entry.
     pub action: String,
     /// Name of the affected object.
     pub subject: String,
@@ -132,15 +146,13 @@ pub async fn page(
     before: Option<i64>,
     limit: i64,
 ) -> Result<(Vec<AuditRecord>, Option<i64>)> {
-    let context = "reading the audit log";
     let (first, last): (Option<i64>, Option<i64>) = db
         .read(
             r"/* audit::id_range */
               SELECT (SELECT min(id) FROM audit_log), (SELECT max(id) FROM audit_log)",
         )
         .fetch_one()
-        .await
-        .sql_context(context)?;
+        .await?;
     let (Some(first), Some(last)) = (first, last) else { return Ok((Vec::new(), None)) };
 
     let before = before.unwrap_or(i64::MAX).min(last + 1);
@@ -165,8 +177,7 @@ pub async fn page(
         .bind(&filter.subject)
         .bind(limit)
         .fetch_all()
-        .await
-        .sql_context(context)?;
+        .await?;
 
     let is_full = i64::try_from(rows.len()).is_ok_and(|count| count >= limit);
     // A page that is not full has exhausted its ID range, so the next page starts below it.

@@ -3,8 +3,11 @@
 //! The role reads the same tables and views as goals. It has no password until an operator sets
 //! one. A statement timeout and a connection limit protect the database from expensive panels.
 
-use crate::goals_role::{RoleStatus, error_message, execute_statements, grant_published};
-use crate::{Database, Pools, Result};
+use super::goals_role::{
+    LOCK_ROLES, RoleStatus, error_message, execute_statements, grant_published,
+};
+use crate::engine::Pools;
+use crate::{Database, Result};
 
 /// Generates the setup statements on the server, so that identifiers are quoted correctly. The
 /// first column marks statements that must succeed.
@@ -35,10 +38,7 @@ pub async fn ensure(db: &Database) -> Result<RoleStatus> {
 /// Applies the privileges in one transaction and returns the role name.
 async fn grant_privileges(pool: &sqlx::PgPool) -> std::result::Result<String, sqlx::Error> {
     let mut tx = pool.begin().await?;
-    // Serializes concurrent callers.
-    sqlx::query("/* dashboards_role::lock, postgres */ LOCK TABLE goals_role IN EXCLUSIVE MODE")
-        .execute(&mut *tx)
-        .await?;
+    sqlx::query(LOCK_ROLES).execute(&mut *tx).await?;
 
     let role: String = sqlx::query_scalar(
         r"/* dashboards_role::name, postgres */

@@ -14,7 +14,9 @@ use sqlx::types::Json;
 use sqlx::{Acquire as _, ConnectOptions as _};
 use trued_model::published;
 
-use crate::{Database, Pools, Result, SqlContext};
+use crate::engine::Pools;
+use crate::error::SqlContext;
+use crate::{Database, Result};
 
 mod verify;
 
@@ -67,8 +69,7 @@ pub async fn credentials(db: &Database) -> Result<Option<RoleCredentials>> {
                WHERE id = 1",
         )
         .fetch_optional()
-        .await
-        .sql_context("reading the goals role")?;
+        .await?;
     Ok(row.map(|(role, password)| RoleCredentials { role, password }))
 }
 
@@ -234,6 +235,10 @@ const STATEMENTS: &str = r"/* goals_role::statements, postgres */
               FROM me, acting) AS s (step, must, statement)
      ORDER BY step, statement";
 
+/// Serializes changes to the managed roles.
+pub(super) const LOCK_ROLES: &str = r"/* goals_role::lock, postgres */
+    LOCK TABLE goals_role IN EXCLUSIVE MODE";
+
 /// Applies the privileges in one transaction, serializing concurrent callers. Setting a reused
 /// password may fail, because the table owner can grant access but may not be allowed to alter
 /// roles.
@@ -244,9 +249,7 @@ async fn grant_privileges(
     reuses_password: bool,
 ) -> std::result::Result<(), sqlx::Error> {
     let mut tx = pool.begin().await?;
-    sqlx::query("/* goals_role::lock, postgres */ LOCK TABLE goals_role IN EXCLUSIVE MODE")
-        .execute(&mut *tx)
-        .await?;
+    sqlx::query(LOCK_ROLES).execute(&mut *tx).await?;
 
     let statements: Vec<(bool, String)> = sqlx::query_as(STATEMENTS)
         .bind(role)
@@ -352,7 +355,6 @@ async fn claim_password(db: &Database, role: &str, proposed: &str) -> Result<Str
     .bind(proposed)
     .scalar()
     .await
-    .sql_context("storing the goals role's password")
 }
 
 async fn store_credentials(
@@ -375,16 +377,12 @@ async fn store_credentials(
     .bind(password)
     .bind(Json(extra_privileges))
     .execute()
-    .await
-    .sql_context("storing the goals role")?;
+    .await?;
     Ok(())
 }
 
 async fn delete_credentials(db: &Database) -> Result<()> {
-    db.write("/* goals_role::delete_credentials */ DELETE FROM goals_role")
-        .execute()
-        .await
-        .sql_context("deleting the goals role's credentials")?;
+    db.write("/* goals_role::delete_credentials */ DELETE FROM goals_role").execute().await?;
     Ok(())
 }
 

@@ -1,6 +1,6 @@
 //! Random keys that all routers of a fleet share. Goals and dashboards cannot read them.
 
-use crate::{Database, DatabaseError, Result, SqlContext};
+use crate::{Database, DatabaseError, Result};
 
 /// The purpose of a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -41,8 +41,7 @@ pub async fn ensure(db: &Database, secret: Secret, new: [u8; 32]) -> Result<[u8;
     .bind(secret.name())
     .bind(new.to_vec())
     .execute()
-    .await
-    .sql_context("storing a shared key")?;
+    .await?;
 
     // Read the key again, because a concurrent caller may have stored its own first.
     let missing = || DatabaseError::InvalidData(format!("the key {} is missing", secret.name()));
@@ -59,8 +58,7 @@ pub async fn find(db: &Database, secret: Secret) -> Result<Option<[u8; 32]>> {
         )
         .bind(secret.name())
         .optional_scalar()
-        .await
-        .sql_context("reading a shared key")?;
+        .await?;
     let Some(value) = value else { return Ok(None) };
     let key = <[u8; 32]>::try_from(value).map_err(|_| {
         DatabaseError::InvalidData(format!("{} is not 32 bytes long", secret.name()))

@@ -7,9 +7,9 @@ use trued_model::permissions::Permissions;
 use trued_model::ssh_key::SshPublicKey;
 use trued_model::{Millis, Timestamp};
 
-use crate::credentials::{USAGE_UPDATE_INTERVAL, ValidCredential};
-use crate::engine::transaction::Tx;
-use crate::{Database, DatabaseError, Result, SqlContext};
+use super::credentials::{USAGE_UPDATE_INTERVAL, ValidCredential};
+use crate::engine::transaction::{Transactional, Tx};
+use crate::{Database, DatabaseError, Result};
 
 /// Maximum number of keys that have not expired. The limit is deliberately approximate: on
 /// PostgreSQL, concurrent inserts do not count each other and can exceed it.
@@ -47,7 +47,7 @@ pub struct NewSshKey<'a> {
 ///
 /// # Errors
 /// Fails if the key exists or the key limit is reached.
-pub async fn add(db: &Database, new: &NewSshKey<'_>) -> Result<()> {
+pub async fn add(db: &dyn Transactional, new: &NewSshKey<'_>) -> Result<()> {
     let SshPublicKey { fingerprint, algorithm, comment } = new.key;
     let mut tx = Tx::begin(db).await?;
     tx.query(
@@ -58,8 +58,7 @@ pub async fn add(db: &Database, new: &NewSshKey<'_>) -> Result<()> {
     )
     .bind(fingerprint)
     .execute()
-    .await
-    .sql_context("replacing an expired SSH key")?;
+    .await?;
 
     let added = tx
         .query(
@@ -83,8 +82,7 @@ pub async fn add(db: &Database, new: &NewSshKey<'_>) -> Result<()> {
         .bind(new.ttl.map(Millis::from))
         .bind(MAX_KEYS)
         .execute()
-        .await
-        .sql_context("adding an SSH key")?;
+        .await?;
     if added > 0 {
         tx.commit().await?;
         return Ok(());
@@ -92,7 +90,7 @@ pub async fn add(db: &Database, new: &NewSshKey<'_>) -> Result<()> {
 
     // Release SQLite's only write connection before reading why nothing was inserted.
     drop(tx);
-    if by_fingerprint(db, fingerprint).await?.is_some() {
+    if by_fingerprint(db.unaudited(), fingerprint).await?.is_some() {
         return Err(DatabaseError::Rejected(format!("SSH key {fingerprint} already exists")));
     }
     Err(limit_reached())
@@ -108,8 +106,7 @@ pub async fn check_limit(db: &Database) -> Result<()> {
                WHERE expires_at IS NULL OR expires_at > (SELECT now FROM clock)",
         )
         .scalar()
-        .await
-        .sql_context("counting SSH keys")?;
+        .await?;
     if count < MAX_KEYS { Ok(()) } else { Err(limit_reached()) }
 }
 
@@ -134,7 +131,6 @@ pub async fn page(db: &Database, after: &str, limit: i64) -> Result<Vec<SshKeyRo
     .bind(limit)
     .fetch_all()
     .await
-    .sql_context("listing SSH keys")
 }
 
 /// Returns the key with this fingerprint, even if it has expired.
@@ -149,11 +145,10 @@ pub async fn by_fingerprint(db: &Database, fingerprint: &str) -> Result<Option<S
     .bind(fingerprint)
     .fetch_optional()
     .await
-    .sql_context("reading an SSH key")
 }
 
 /// Removes a key. Returns `false` if it is unknown.
-pub async fn remove(db: &Database, fingerprint: &str) -> Result<bool> {
+pub async fn remove(db: &dyn Transactional, fingerprint: &str) -> Result<bool> {
     // Only a transaction writes the handle's audit entries.
     let mut tx = Tx::begin(db).await?;
     let removed = tx
@@ -164,8 +159,7 @@ pub async fn remove(db: &Database, fingerprint: &str) -> Result<bool> {
         )
         .bind(fingerprint)
         .execute()
-        .await
-        .sql_context("removing an SSH key")?;
+        .await?;
     tx.commit_if_changed(removed).await
 }
 
@@ -183,7 +177,6 @@ pub async fn authenticate(db: &Database, fingerprint: &str) -> Result<Option<Val
     .bind(Millis::from(USAGE_UPDATE_INTERVAL))
     .fetch_optional()
     .await
-    .sql_context("authenticating an SSH key")
 }
 
 /// Records that the key with this fingerprint is in use.
@@ -196,7 +189,6 @@ pub async fn record_use(db: &Database, fingerprint: &str) -> Result<()> {
     )
     .bind(fingerprint)
     .execute()
-    .await
-    .sql_context("recording SSH key use")?;
+    .await?;
     Ok(())
 }

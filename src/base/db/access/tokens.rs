@@ -1,237 +1,237 @@
-//! API tokens and the browser sessions created with them. Only hashes are stored.
+//! API, Git and join tokens. Only hashes are stored, and every lookup binds the kind.
 //!
-//! The audit log identifies actors by token name. An expired or revoked token therefore keeps its
-//! row, and so its name, for as long as the log has changes that it made.
+//! The audit log identifies actors by the names of their API tokens. An expired or revoked one
+//! therefore keeps its row, and so its name, for as long as the log has changes that it made.
 
 use std::time::Duration;
 
-use trued_model::operator::{Operator, OperatorRole};
+use sqlx::types::Json;
+use trued_model::operator::Operator;
+use trued_model::permissions::Permissions;
+use trued_model::token::{ApiScope, GitScope, Scope, TokenKind, TokenScope};
 use trued_model::{Millis, Timestamp};
 
-use crate::credentials::{TokenKind, USAGE_UPDATE_INTERVAL};
-use crate::engine::transaction::Tx;
-use crate::{Database, Result, SqlContext};
+use super::credentials::{USAGE_UPDATE_INTERVAL, ValidCredential};
+use crate::engine::transaction::{Transactional, Tx};
+use crate::{Database, DatabaseError, Result};
 
-/// Maximum number of sessions per token. Those that expire first are evicted. Concurrent logins can
-/// exceed it until the next login.
-const MAX_SESSIONS_PER_TOKEN: i64 = 100;
-
-/// Token metadata for display.
+/// A token without its hash. `S` is the scope of its kind, or that of any kind.
 #[derive(Debug, Clone, PartialEq, Eq, sqlx_macros::FromRow)]
-pub struct TokenRow {
+pub struct TokenRow<S = TokenScope> {
     pub name: String,
-    pub role: String,
+    pub scope: Json<S>,
+    /// Number of components that have joined with it.
+    pub uses: i64,
     pub created_at: Timestamp,
     pub created_by: String,
     pub expires_at: Option<Timestamp>,
     /// Time of last use, accurate to ten minutes.
     pub used_at: Option<Timestamp>,
     pub revoked_at: Option<Timestamp>,
+    /// When the row was read, by the database clock.
+    now: Timestamp,
+}
+
+impl<S> TokenRow<S> {
+    pub fn has_expired(&self) -> bool {
+        self.expires_at.is_some_and(|at| at <= self.now)
+    }
+
+    fn is_valid(&self) -> bool {
+        self.revoked_at.is_none() && !self.has_expired()
+    }
+
+    fn is_usage_outdated(&self) -> bool {
+        self.used_at.is_none_or(|at| self.now.since(at) >= USAGE_UPDATE_INTERVAL)
+    }
 }
 
 #[derive(Debug, Clone, Copy)]
 pub struct NewToken<'a> {
     pub name: &'a str,
-    pub role: OperatorRole,
-    /// Hash of the secret.
+    pub scope: &'a TokenScope,
     pub hash: &'a [u8; 32],
     pub created_by: &'a str,
     /// Lifetime, or `None` if it is valid until revoked.
     pub ttl: Option<Duration>,
 }
 
-/// The token that matches a token or session hash.
-#[derive(sqlx_macros::FromRow)]
-struct TokenOwnerRow {
-    name: String,
-    role: OperatorRole,
-    used_at: Option<Timestamp>,
-    now: Timestamp,
+/// Returns the maximum number of tokens that are neither expired nor revoked. The limit only bounds
+/// the table, so it is deliberately approximate: concurrent inserts do not count each other.
+const fn max_valid(kind: TokenKind) -> i64 {
+    match kind {
+        TokenKind::Api | TokenKind::Join => 10_000,
+        TokenKind::Git => 100_000,
+    }
+}
+
+fn name_taken(kind: TokenKind, name: &str) -> DatabaseError {
+    DatabaseError::Rejected(format!("{} name {name} is already used; choose another", kind.noun()))
+}
+
+/// Fails as [`create`] would, but changes nothing.
+pub async fn check_new(db: &Database, kind: TokenKind, name: &str) -> Result<()> {
+    if by_name(db, kind, name).await?.is_some() {
+        return Err(name_taken(kind, name));
+    }
+    let valid: i64 = db
+        .read(
+            r"/* tokens::count_valid */
+              SELECT count(*)
+                FROM tokens
+               WHERE kind = $1
+                 AND revoked_at IS NULL
+                 AND (expires_at IS NULL OR expires_at > (SELECT now FROM clock))",
+        )
+        .bind(kind)
+        .scalar()
+        .await?;
+    let limit = max_valid(kind);
+    if valid >= limit {
+        return Err(DatabaseError::Rejected(format!(
+            "the limit of {limit} valid {}s is reached; revoke unused tokens",
+            kind.noun()
+        )));
+    }
+    Ok(())
 }
 
 /// Creates a token and returns its expiry time.
 ///
 /// # Errors
-/// Fails if the name was used before or the token limit is reached.
-pub async fn create(db: &Database, new: &NewToken<'_>) -> Result<Option<Timestamp>> {
+/// Fails if a token of its kind has the name, or if the limit for that kind is reached.
+pub async fn create(db: &dyn Transactional, new: &NewToken<'_>) -> Result<Option<Timestamp>> {
+    let kind = new.scope.kind();
+    check_new(db.unaudited(), kind, new.name).await?;
+
     let mut tx = Tx::begin(db).await?;
-    // The count takes no lock, so the limit is approximate; see `TokenKind::max_valid`.
+    // Without a `WHERE` clause, SQLite would parse `ON CONFLICT` as a join condition.
     let created: Option<Option<Timestamp>> = tx
         .query(
             r"/* tokens::create */
-              INSERT INTO tokens (name, hash, role, created_at, created_by, expires_at)
-              SELECT $1, $2, $3, now, $4, now + $5
+              INSERT INTO tokens (kind, name, hash, scope, created_at, created_by, expires_at)
+              SELECT $1, $2, $3, $4, now, $5, now + $6
                 FROM clock
-               WHERE (SELECT count(*)
-                        FROM tokens
-                       WHERE revoked_at IS NULL
-                         AND (expires_at IS NULL OR expires_at > clock.now)) < $6
-                  ON CONFLICT (name) DO NOTHING
+               WHERE true
+                  ON CONFLICT (kind, name) DO NOTHING
               RETURNING expires_at",
         )
+        .bind(kind)
         .bind(new.name)
         .bind(new.hash.as_slice())
-        .bind(new.role)
+        .bind(Json(new.scope))
         .bind(new.created_by)
         .bind(new.ttl.map(Millis::from))
-        .bind(TokenKind::Api.max_valid())
         .optional_scalar()
-        .await
-        .sql_context("creating a token")?;
-    if let Some(expires_at) = created {
-        tx.commit().await?;
-        return Ok(expires_at);
-    }
-
-    // Release SQLite's only write connection before reading why nothing was inserted.
-    drop(tx);
-    let is_taken = by_name(db, new.name).await?.is_some();
-    Err(TokenKind::Api.rejection(new.name, is_taken))
+        .await?;
+    let expires_at = created.ok_or_else(|| name_taken(kind, new.name))?;
+    tx.commit().await?;
+    Ok(expires_at)
 }
 
-/// Returns a page of tokens with names after `after`, ordered by name.
-pub async fn page(db: &Database, after: &str, limit: i64) -> Result<Vec<TokenRow>> {
+/// Returns a page of the tokens with names after `after`, ordered by name.
+pub async fn page(
+    db: &Database,
+    kind: TokenKind,
+    after: &str,
+    limit: i64,
+) -> Result<Vec<TokenRow>> {
     db.read(
         r"/* tokens::page */
-          SELECT name, role, created_at, created_by, expires_at, used_at, revoked_at
+          SELECT name, scope, uses, created_at, created_by, expires_at, used_at, revoked_at,
+                 (SELECT now FROM clock) AS now
             FROM tokens
-           WHERE name > $1
+           WHERE kind = $1 AND name > $2
            ORDER BY name
-           LIMIT $2",
+           LIMIT $3",
     )
+    .bind(kind)
     .bind(after)
     .bind(limit)
     .fetch_all()
     .await
-    .sql_context("listing tokens")
 }
 
-pub async fn by_name(db: &Database, name: &str) -> Result<Option<TokenRow>> {
+pub async fn by_name(db: &Database, kind: TokenKind, name: &str) -> Result<Option<TokenRow>> {
     db.read(
         r"/* tokens::by_name */
-          SELECT name, role, created_at, created_by, expires_at, used_at, revoked_at
-            FROM tokens
-           WHERE name = $1",
+          SELECT name, scope, uses, created_at, created_by, expires_at, used_at, revoked_at, now
+            FROM tokens, clock
+           WHERE kind = $1 AND name = $2",
     )
+    .bind(kind)
     .bind(name)
     .fetch_optional()
     .await
-    .sql_context("reading a token")
 }
 
-/// Returns the operator for a token hash, if the token is valid.
-pub async fn authenticate(db: &Database, hash: &[u8; 32]) -> Result<Option<Operator>> {
-    let found: Option<TokenOwnerRow> = db
-        .read(
-            r"/* tokens::authenticate */
-              SELECT t.name, t.role, t.used_at, c.now
-                FROM tokens t, clock c
-               WHERE t.hash = $1
-                 AND t.revoked_at IS NULL
-                 AND (t.expires_at IS NULL OR t.expires_at > c.now)",
-        )
-        .bind(hash.as_slice())
-        .fetch_optional()
-        .await
-        .sql_context("authenticating a token")?;
-    resolve_operator(db, found).await
+/// Returns the token of the kind of `S` that has this hash, even if it is no longer valid.
+pub async fn by_hash<S: Scope>(db: &Database, hash: &[u8]) -> Result<Option<TokenRow<S>>> {
+    db.read(
+        r"/* tokens::by_hash */
+          SELECT name, scope, uses, created_at, created_by, expires_at, used_at, revoked_at, now
+            FROM tokens, clock
+           WHERE kind = $1 AND hash = $2",
+    )
+    .bind(S::KIND)
+    .bind(hash)
+    .fetch_optional()
+    .await
 }
 
-/// Returns the operator for a session cookie hash, if the session is valid.
-pub async fn authenticate_session(db: &Database, hash: &[u8; 32]) -> Result<Option<Operator>> {
-    let found: Option<TokenOwnerRow> = db
-        .read(
-            r"/* tokens::authenticate_session */
-              SELECT t.name, t.role, t.used_at, c.now
-                FROM sessions l
-                JOIN tokens t ON t.name = l.token, clock c
-               WHERE l.hash = $1
-                 AND l.expires_at > c.now
-                 AND t.revoked_at IS NULL
-                 AND (t.expires_at IS NULL OR t.expires_at > c.now)",
-        )
-        .bind(hash.as_slice())
-        .fetch_optional()
-        .await
-        .sql_context("authenticating a session")?;
-    resolve_operator(db, found).await
-}
-
-async fn resolve_operator(db: &Database, found: Option<TokenOwnerRow>) -> Result<Option<Operator>> {
-    let Some(owner) = found else { return Ok(None) };
-    if owner.used_at.is_none_or(|at| owner.now.since(at) >= USAGE_UPDATE_INTERVAL) {
-        let recorded = db
-            .write(
-                r"/* tokens::record_use */
-                  UPDATE tokens
-                     SET used_at = $2
-                   WHERE name = $1",
-            )
-            .bind(&owner.name)
-            .bind(owner.now)
-            .execute()
-            .await
-            .sql_context("recording token use");
-        // Authentication must still work while the database is read-only.
-        if let Err(error) = recorded {
-            tracing::debug!(error = &error as &dyn std::error::Error, "failed to record token use");
-        }
+/// Returns the holder of a valid API token, and records the use.
+pub async fn authenticate_operator(db: &Database, hash: &[u8]) -> Result<Option<Operator>> {
+    let found = by_hash::<ApiScope>(db, hash).await?;
+    let Some(token) = found.filter(TokenRow::is_valid) else { return Ok(None) };
+    // Authentication must still work while the database is read-only.
+    if token.is_usage_outdated()
+        && let Err(error) = record_use(db, TokenKind::Api, hash).await
+    {
+        tracing::debug!(error = &error as &dyn std::error::Error, "failed to record token use");
     }
-    Ok(Some(Operator { role: owner.role, name: owner.name }))
+    Ok(Some(Operator { role: token.scope.role, name: token.name }))
 }
 
-/// Creates a browser session for a token and deletes expired sessions.
-pub async fn create_session(
-    db: &Database,
-    token: &str,
-    hash: &[u8; 32],
-    ttl: Duration,
-) -> Result<()> {
-    let context = "creating a session";
-    let mut tx = Tx::begin(db).await?;
-
-    tx.query(
-        r"/* tokens::expire_sessions */
-          DELETE FROM sessions
-           WHERE expires_at <= (SELECT now FROM clock)
-              OR token = $1
-                 AND hash NOT IN (SELECT hash
-                                    FROM sessions
-                                   WHERE token = $1
-                                   ORDER BY expires_at DESC
-                                   LIMIT $2)",
-    )
-    .bind(token)
-    // Leave room for the new session.
-    .bind(MAX_SESSIONS_PER_TOKEN - 1)
-    .execute()
-    .await
-    .sql_context(context)?;
-
-    tx.query(
-        r"/* tokens::create_session */
-          INSERT INTO sessions (hash, token, expires_at)
-          SELECT $1, $2, now + $3
-            FROM clock",
-    )
-    .bind(hash.as_slice())
-    .bind(token)
-    .bind(Millis::from(ttl))
-    .execute()
-    .await
-    .sql_context(context)?;
-    tx.commit().await
+/// Returns what a valid Git token permits.
+pub async fn authenticate_git(db: &Database, hash: &[u8]) -> Result<Option<ValidCredential>> {
+    let found = by_hash::<GitScope>(db, hash).await?;
+    let Some(token) = found.filter(TokenRow::is_valid) else { return Ok(None) };
+    let remaining = token.expires_at.map(|at| Millis::from(at.since(token.now)));
+    let usage_outdated = token.is_usage_outdated();
+    let GitScope { user, read, write, admin } = token.scope.0;
+    let permissions = Json(Permissions { read, write, admin });
+    Ok(Some(ValidCredential { user_name: user, permissions, remaining, usage_outdated }))
 }
 
-pub async fn delete_session(db: &Database, hash: &[u8; 32]) -> Result<()> {
+pub async fn record_use(db: &Database, kind: TokenKind, hash: &[u8]) -> Result<()> {
     db.write(
-        r"/* tokens::delete_session */
-          DELETE FROM sessions
-           WHERE hash = $1",
+        r"/* tokens::record_use */
+          UPDATE tokens
+             SET used_at = (SELECT now FROM clock)
+           WHERE kind = $1 AND hash = $2",
     )
-    .bind(hash.as_slice())
+    .bind(kind)
+    .bind(hash)
     .execute()
-    .await
-    .sql_context("deleting a session")?;
+    .await?;
     Ok(())
+}
+
+/// Revokes a token, which ends its sessions. Returns `false` if it is unknown or already revoked.
+pub async fn revoke(db: &dyn Transactional, kind: TokenKind, name: &str) -> Result<bool> {
+    let mut tx = Tx::begin(db).await?;
+    let revoked = tx
+        .query(
+            r"/* tokens::revoke */
+              UPDATE tokens
+                 SET revoked_at = (SELECT now FROM clock)
+               WHERE kind = $1
+                 AND name = $2
+                 AND revoked_at IS NULL",
+        )
+        .bind(kind)
+        .bind(name)
+        .execute()
+        .await?;
+    tx.commit_if_changed(revoked).await
 }

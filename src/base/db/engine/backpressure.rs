@@ -10,9 +10,9 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use trued_runtime::periodic::Ticker;
 
-use crate::engine::pool_monitor;
+use crate::Database;
+use crate::engine::{Pools, pool_monitor};
 use crate::settings::BackpressureSettings;
-use crate::{Database, Pools};
 
 /// Full rate, in percent.
 pub const FULL_RATE: u32 = 100;

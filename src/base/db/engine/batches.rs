@@ -4,19 +4,20 @@
 //! task, if its row is locked, if an earlier member has the same row, or if the batch failed
 //! without changing anything. It thus neither delays nor fails the others.
 
+use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
 use std::slice;
+use std::sync::Arc;
 
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use trued_runtime::batcher::Batcher;
 
+use super::timeouts::CONNECTION_TIMEOUT;
 use crate::engine::transaction::{Tx, retry_conflicts};
 use crate::error::format_chain;
-use crate::{
-    CONNECTION_TIMEOUT, Database, DatabaseError, Result, attempts, removals, replicas,
-    repositories, route_leases,
-};
+use crate::{Database, DatabaseError, Result};
 
 /// Most members of a batch. Pushes to their repositories wait until the batch commits.
 const MAX_BATCH_SIZE: usize = 128;
@@ -25,24 +26,28 @@ const MAX_BATCH_SIZE: usize = 128;
 pub(crate) const MAX_LONE_WRITES: usize = 8;
 
 /// The queue of each batched function. The clones of a [`Database`] share them.
-#[derive(Debug, Default)]
-pub(crate) struct Batches {
-    pub(crate) begin_copy: Writes<replicas::BeginCopy>,
-    pub(crate) finish_copy: Writes<replicas::FinishCopy>,
-    pub(crate) begin_removal: Writes<removals::BeginRemoval>,
-    pub(crate) finish_removal: Writes<removals::FinishRemoval>,
-    pub(crate) succeed: Writes<attempts::SucceededAttempt>,
-    pub(crate) state: Reads<repositories::StateRead>,
-    pub(crate) leases: Reads<route_leases::LeaseRead>,
-    lone_writes: LoneWrites,
+#[derive(Debug)]
+pub(super) struct Batches {
+    /// One [`Batcher`] for each type of member.
+    queues: Mutex<Vec<Arc<dyn Any + Send + Sync>>>,
+    lone_writes: Semaphore,
 }
 
-#[derive(Debug)]
-struct LoneWrites(Semaphore);
-
-impl Default for LoneWrites {
+impl Default for Batches {
     fn default() -> Self {
-        Self(Semaphore::new(MAX_LONE_WRITES))
+        Self { queues: Mutex::default(), lone_writes: Semaphore::new(MAX_LONE_WRITES) }
+    }
+}
+
+impl Batches {
+    fn queue<T: Send + 'static, R: Send + 'static>(&self) -> Arc<Batcher<T, R>> {
+        let mut queues = self.queues.lock();
+        if let Some(queue) = queues.iter().find_map(|queue| Arc::clone(queue).downcast().ok()) {
+            return queue;
+        }
+        let queue = Arc::new(Batcher::<T, R>::new(MAX_BATCH_SIZE));
+        queues.push(queue.clone());
+        queue
     }
 }
 
@@ -75,41 +80,23 @@ pub(crate) type Outcomes<W> = BTreeMap<<W as BatchedWrite>::Key, <W as BatchedWr
 /// A member's result, or `None` if it must run alone.
 type Answer<T> = Option<Result<T>>;
 
-pub(crate) struct Writes<W: BatchedWrite>(Batcher<W, Answer<W::Outcome>>);
-
-impl<W: BatchedWrite> Default for Writes<W> {
-    fn default() -> Self {
-        Self(Batcher::new(MAX_BATCH_SIZE))
+/// Applies `write` and returns its outcome once that is durable. After an error or a
+/// cancellation, it may or may not be applied.
+pub(crate) async fn write<W: BatchedWrite>(db: &Database, write: W) -> Result<W::Outcome> {
+    let queue = db.batches.queue::<W, Answer<W::Outcome>>();
+    let shared = db.clone();
+    let run = move |batch: Vec<W>| write_shared(shared.clone(), batch);
+    match queue.submit(write.clone(), run).await {
+        Some(Some(result)) => return result,
+        Some(None) => {}
+        None => return Err(unknown_outcome("the batch was interrupted")),
     }
-}
-
-impl<W: BatchedWrite> std::fmt::Debug for Writes<W> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        std::fmt::Debug::fmt(&self.0, f)
-    }
-}
-
-impl<W: BatchedWrite> Writes<W> {
-    /// Applies `write` and returns its outcome once that is durable. After an error or a
-    /// cancellation, it may or may not be applied.
-    pub(crate) async fn submit(&self, db: &Database, write: W) -> Result<W::Outcome> {
-        // Audit entries belong to one caller's transaction.
-        if db.audit_entries().is_empty() {
-            let shared = db.clone();
-            let run = move |batch: Vec<W>| write_shared(shared.clone(), batch);
-            match self.0.submit(write.clone(), run).await {
-                Some(Some(result)) => return result,
-                Some(None) => {}
-                None => return Err(unknown_outcome("the batch was interrupted")),
-            }
-        }
-        let permit = tokio::time::timeout(CONNECTION_TIMEOUT, db.batches().lone_writes.0.acquire());
-        let _permit = permit.await.map_err(|_| DatabaseError::Sql {
-            context: "waiting behind other writes that left their batch",
-            source: sqlx::Error::PoolTimedOut,
-        })?;
-        retry_conflicts(|| write_alone(db, &write)).await
-    }
+    let permit = tokio::time::timeout(CONNECTION_TIMEOUT, db.batches.lone_writes.acquire());
+    let _permit = permit.await.map_err(|_| DatabaseError::Sql {
+        context: "waiting behind other writes that left their batch".into(),
+        source: sqlx::Error::PoolTimedOut,
+    })?;
+    retry_conflicts(|| write_alone(db, &write)).await
 }
 
 async fn write_alone<W: BatchedWrite>(db: &Database, write: &W) -> Result<W::Outcome> {
@@ -169,7 +156,10 @@ fn batch_failed<T>(size: usize, error: DatabaseError) -> Vec<Answer<T>> {
 
 fn unknown_outcome(cause: &str) -> DatabaseError {
     let source = sqlx::Error::Io(std::io::Error::other(cause.to_owned()));
-    DatabaseError::Sql { context: "writing a batch, which may or may not be committed", source }
+    DatabaseError::Sql {
+        context: "writing a batch, which may or may not be committed".into(),
+        source,
+    }
 }
 
 fn no_result() -> DatabaseError {
@@ -184,30 +174,15 @@ pub(crate) trait BatchedRead: Clone + Send + Sync + 'static {
     fn read<'a>(db: &'a Database, batch: &'a [Self]) -> BoxFuture<'a, Result<Vec<Self::Output>>>;
 }
 
-pub(crate) struct Reads<R: BatchedRead>(Batcher<R, Answer<R::Output>>);
-
-impl<R: BatchedRead> Default for Reads<R> {
-    fn default() -> Self {
-        Self(Batcher::new(MAX_BATCH_SIZE))
+/// Answers `read` from statements that start after this call.
+pub(crate) async fn read<R: BatchedRead>(db: &Database, read: R) -> Result<R::Output> {
+    let queue = db.batches.queue::<R, Answer<R::Output>>();
+    let shared = db.clone();
+    let run = move |batch: Vec<R>| read_shared(shared.clone(), batch);
+    if let Some(Some(result)) = queue.submit(read.clone(), run).await {
+        return result;
     }
-}
-
-impl<R: BatchedRead> std::fmt::Debug for Reads<R> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        std::fmt::Debug::fmt(&self.0, f)
-    }
-}
-
-impl<R: BatchedRead> Reads<R> {
-    /// Answers `read` from statements that start after this call.
-    pub(crate) async fn submit(&self, db: &Database, read: R) -> Result<R::Output> {
-        let shared = db.clone();
-        let run = move |batch: Vec<R>| read_shared(shared.clone(), batch);
-        if let Some(Some(result)) = self.0.submit(read.clone(), run).await {
-            return result;
-        }
-        read_alone(db, &read).await
-    }
+    read_alone(db, &read).await
 }
 
 /// Answers `read` without waiting for any batch.

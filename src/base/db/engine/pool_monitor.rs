@@ -18,10 +18,10 @@ use tokio_util::sync::CancellationToken;
 use trued_model::Millis;
 use trued_runtime::periodic::Ticker;
 
-use crate::engine::postgres::{PostgresBackend, ProbeOutcome, is_auth_failure};
+use super::health::{DurabilitySettings, durability_warnings};
+use crate::Database;
+use crate::engine::postgres::{PostgresBackend, ProbeOutcome, is_auth_failure, is_read_only};
 use crate::engine::transaction::Tx;
-use crate::health::{DurabilitySettings, durability_warnings};
-use crate::{Database, SqlContext as _};
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeouts for a query and for a new connection. Their sum is below ten seconds.
@@ -129,7 +129,7 @@ pub(crate) async fn probe_commit(db: &Database) -> crate::Result<()> {
             SELECT id
               FROM fleet
                FOR KEY SHARE SKIP LOCKED";
-        tx.query(sql).execute().await.sql_context("probing the database")?;
+        tx.query(sql).execute().await?;
         tx.commit().await
     };
     db.write_times.time_probe(Box::pin(write)).await
@@ -244,16 +244,6 @@ async fn is_pool_healthy(server: &PostgresBackend) -> bool {
 /// A server that fails or does not respond in time is not writable.
 async fn is_writable(connection: &mut PgConnection) -> bool {
     matches!(with_timeout(QUERY_TIMEOUT, is_read_only(connection)).await, Some(Ok(false)))
-}
-
-/// Returns whether the server is a standby or configured as read-only.
-pub(crate) async fn is_read_only(connection: &mut PgConnection) -> Result<bool, sqlx::Error> {
-    sqlx::query_scalar(
-        r"/* pool_monitor::is_read_only, postgres */
-          SELECT current_setting('transaction_read_only') = 'on'",
-    )
-    .fetch_one(connection)
-    .await
 }
 
 /// Returns the process ID and start time of writes that wait for a synchronous standby. Only this

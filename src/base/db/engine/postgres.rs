@@ -21,9 +21,11 @@ use tokio_util::task::TaskTracker;
 use trued_model::Timestamp;
 use trued_runtime::clock;
 
-use crate::engine::{pool_monitor, timeouts};
-use crate::health::{DatabaseHealth, DatabaseState};
-use crate::{CONNECTION_TIMEOUT, DatabaseError, Result, SqlContext, address};
+use super::health::{DatabaseHealth, DatabaseState};
+use super::timeouts::{self, CONNECTION_TIMEOUT};
+use crate::engine::address;
+use crate::error::{SqlContext, is_connection_lost};
+use crate::{DatabaseError, Result};
 
 /// Maximum number of pooled connections per process.
 const MAX_CONNECTIONS: u32 = 20;
@@ -39,11 +41,6 @@ const IDLE_TIMEOUT: Duration = Duration::from_mins(5);
 
 /// SQLSTATE class `invalid_authorization_specification`, which includes a wrong password.
 const INVALID_AUTHORIZATION_CLASS: &str = "28";
-/// SQLSTATE `admin_shutdown`.
-const ADMIN_SHUTDOWN: &str = "57P01";
-/// SQLSTATE `crash_shutdown`.
-const CRASH_SHUTDOWN: &str = "57P02";
-
 /// When a connection was last lost during a statement.
 type LastDisconnect = Arc<Mutex<Option<Instant>>>;
 
@@ -382,23 +379,6 @@ pub(crate) fn is_auth_failure(error: &sqlx::Error) -> bool {
     code.is_some_and(|code| code.starts_with(INVALID_AUTHORIZATION_CLASS))
 }
 
-/// Whether the connection was lost during a statement; another connection may still work. Excludes
-/// statements that were never sent because the database is known to be down or read-only.
-pub(crate) fn is_connection_lost(error: &sqlx::Error) -> bool {
-    match error {
-        sqlx::Error::Io(error) => error.kind() != ErrorKind::NotConnected,
-        // A server that is shutting down closes new connections, and sqlx reports the end of the
-        // stream as a 0x00 response. A server that cannot fork a backend sends an error at the same
-        // point.
-        sqlx::Error::Protocol(message) => message.contains("response from SSLRequest"),
-        // An administrator terminated the session, or the server went down.
-        sqlx::Error::Database(error) => {
-            matches!(error.code().as_deref(), Some(ADMIN_SHUTDOWN | CRASH_SHUTDOWN))
-        }
-        _ => false,
-    }
-}
-
 /// Creates a pool that connects lazily.
 fn create_pool(options: &PgConnectOptions, last_disconnect: &LastDisconnect) -> PgPool {
     let last_disconnect = Arc::clone(last_disconnect);
@@ -437,7 +417,7 @@ async fn select_address(addresses: &[PgConnectOptions]) -> Result<usize> {
     for (index, options) in addresses.iter().enumerate() {
         let probe = async {
             let mut connection = options.connect().await?;
-            let read_only = pool_monitor::is_read_only(&mut connection).await?;
+            let read_only = is_read_only(&mut connection).await?;
             connection.close().await?;
             Ok(read_only)
         };
@@ -502,12 +482,23 @@ async fn has_marker(connection: &mut PgConnection) -> std::result::Result<bool, 
     Ok(row.try_get::<&str, _>(0)? == MARKER)
 }
 
+/// Returns whether the server is a standby or configured as read-only.
+pub(crate) async fn is_read_only(connection: &mut PgConnection) -> sqlx::Result<bool> {
+    sqlx::query_scalar(
+        r"/* postgres::is_read_only, postgres */
+          SELECT current_setting('transaction_read_only') = 'on'",
+    )
+    .fetch_one(connection)
+    .await
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::engine::Pools;
     use crate::engine::transaction::Tx;
+    use crate::reconcile::leases;
     use crate::testing::{postgres, terminate_sessions};
-    use crate::{Pools, leases};
     use futures::FutureExt as _;
 
     // Simulates an administrator terminating all sessions before the monitor's next probe.

@@ -2,20 +2,25 @@
 //!
 //! [`Database::read`], [`Database::write`] and [`Tx::query`] choose the engine and the connection.
 //! Only binding and decoding are generic. The drivers' large futures are compiled once, here.
+//! An error names the statement by its label.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use sqlx::postgres::PgRow;
 use sqlx::sqlite::SqliteRow;
-use sqlx::{Encode, Executor, FromRow, IntoArguments, Pool, Postgres, SqlSafeStr, Sqlite, Type};
+use sqlx::{
+    Encode, Executor, FromRow, IntoArguments, Pool, Postgres, SqlSafeStr, SqlStr, Sqlite, Type,
+};
 use tokio::time::Instant;
 
 use crate::engine::postgres::PoolHandle;
 use crate::engine::spare_reader::SpareReader;
 use crate::engine::transaction::Tx;
 use crate::engine::write_times::WriteTimes;
-use crate::{Database, Pools};
+use crate::engine::{Pools, markers};
+use crate::{Database, DatabaseError, Engine, Result};
 
 /// A value that both engines accept as a parameter.
 pub trait Parameter<'v>:
@@ -36,6 +41,8 @@ impl<T> Row for T where T: for<'r> FromRow<'r, SqliteRow> + for<'r> FromRow<'r, 
 /// A statement with its parameters and the connection that will run it.
 #[must_use = "a query does nothing until it is executed or fetched"]
 pub struct Query<'c> {
+    /// The statement as it was written.
+    sql: SqlStr,
     target: Target<'c>,
     /// Set for a write that commits on its own.
     times: Option<WriteTimes>,
@@ -60,7 +67,7 @@ impl Database {
         }
     }
 
-    /// Starts a write that commits on its own. It does not write the handle's audit entries.
+    /// Starts a write that commits on its own.
     pub(crate) fn write(&self, sql: impl SqlSafeStr) -> Query<'static> {
         let query = match self.pools() {
             Pools::Sqlite(file) => Query::sqlite(sql, Connection::Pooled(file.write.clone()), None),
@@ -83,6 +90,13 @@ impl Tx {
             }
         }
     }
+
+    /// Starts `select` with a row lock such as `FOR UPDATE`. This is for a statement that also runs
+    /// with another lock or none; any other has its lock in a marker.
+    #[allow(clippy::disallowed_types, reason = "both parts are static")]
+    pub(crate) fn query_locking(&mut self, select: &'static str, lock: &'static str) -> Query<'_> {
+        self.query(sqlx::AssertSqlSafe(format!("{select}\n{{{lock}}}")))
+    }
 }
 
 impl<'c> Query<'c> {
@@ -93,8 +107,10 @@ impl<'c> Query<'c> {
     ) -> Self {
         #[cfg(test)]
         crate::tests::count_statement();
-        let target = Target::Sqlite(Statement { query: sqlx::query(sql), connection }, spare);
-        Self { target, times: None }
+        let sql = sql.into_sql_str();
+        let query = sqlx::query(expand(&sql, Engine::Sqlite));
+        let target = Target::Sqlite(Statement { query, connection }, spare);
+        Self { sql, target, times: None }
     }
 
     fn postgres(
@@ -104,8 +120,10 @@ impl<'c> Query<'c> {
     ) -> Self {
         #[cfg(test)]
         crate::tests::count_statement();
-        let target = Target::Postgres(Statement { query: sqlx::query(sql), connection }, handle);
-        Self { target, times: None }
+        let sql = sql.into_sql_str();
+        let query = sqlx::query(expand(&sql, Engine::Postgres));
+        let target = Target::Postgres(Statement { query, connection }, handle);
+        Self { sql, target, times: None }
     }
 
     fn pooled(sql: impl SqlSafeStr, handle: PoolHandle) -> Self {
@@ -132,30 +150,29 @@ impl<'c> Query<'c> {
     }
 
     /// Runs the statement and returns the number of rows that it changed.
-    pub fn execute(self) -> BoxFuture<'c, sqlx::Result<u64>> {
-        timed(self.times, self.target.execute(), |changed| *changed == 0)
+    pub fn execute(self) -> impl Future<Output = Result<u64>> + Send {
+        let Self { sql, target, times } = self;
+        let changed = timed(times, target.execute(), |changed| *changed == 0);
+        async move { changed.await.map_err(|error| describe(&sql, error)) }
     }
 
     /// Returns all rows. The statement must bound their number.
-    pub fn fetch_all<T: Row>(self) -> impl Future<Output = sqlx::Result<Vec<T>>> + Send {
-        let rows = self.fetch(Fetch::All);
-        async move { rows.await?.decode() }
+    pub fn fetch_all<T: Row>(self) -> impl Future<Output = Result<Vec<T>>> + Send {
+        self.fetch(Fetch::All, Rows::decode)
     }
 
     /// Returns the first row, if there is one.
-    pub fn fetch_optional<T: Row>(self) -> impl Future<Output = sqlx::Result<Option<T>>> + Send {
-        let rows = self.fetch(Fetch::First);
-        async move { Ok(rows.await?.decode()?.pop()) }
+    pub fn fetch_optional<T: Row>(self) -> impl Future<Output = Result<Option<T>>> + Send {
+        self.fetch(Fetch::First, |rows| Ok(rows.decode()?.pop()))
     }
 
-    /// Returns the first row, or [`sqlx::Error::RowNotFound`].
-    pub fn fetch_one<T: Row>(self) -> impl Future<Output = sqlx::Result<T>> + Send {
-        let row = self.fetch_optional();
-        async move { row.await?.ok_or(sqlx::Error::RowNotFound) }
+    /// Returns the first row. Fails if there is none.
+    pub fn fetch_one<T: Row>(self) -> impl Future<Output = Result<T>> + Send {
+        self.fetch(Fetch::First, |rows| rows.decode()?.pop().ok_or(sqlx::Error::RowNotFound))
     }
 
     /// Returns the first column of all rows.
-    pub fn scalars<T>(self) -> impl Future<Output = sqlx::Result<Vec<T>>> + Send
+    pub fn scalars<T>(self) -> impl Future<Output = Result<Vec<T>>> + Send
     where
         (T,): Row,
     {
@@ -164,7 +181,7 @@ impl<'c> Query<'c> {
     }
 
     /// Returns the first column of the first row, if there is a row.
-    pub fn optional_scalar<T>(self) -> impl Future<Output = sqlx::Result<Option<T>>> + Send
+    pub fn optional_scalar<T>(self) -> impl Future<Output = Result<Option<T>>> + Send
     where
         (T,): Row,
     {
@@ -172,8 +189,8 @@ impl<'c> Query<'c> {
         async move { Ok(row.await?.map(|(value,)| value)) }
     }
 
-    /// Returns the first column of the first row, or [`sqlx::Error::RowNotFound`].
-    pub fn scalar<T>(self) -> impl Future<Output = sqlx::Result<T>> + Send
+    /// Returns the first column of the first row. Fails if there is no row.
+    pub fn scalar<T>(self) -> impl Future<Output = Result<T>> + Send
     where
         (T,): Row,
     {
@@ -181,9 +198,33 @@ impl<'c> Query<'c> {
         async move { Ok(row.await?.0) }
     }
 
-    fn fetch(self, fetch: Fetch) -> BoxFuture<'c, sqlx::Result<Rows>> {
-        timed(self.times, self.target.fetch(fetch), Rows::is_empty)
+    fn fetch<T>(
+        self,
+        fetch: Fetch,
+        decode: fn(Rows) -> sqlx::Result<T>,
+    ) -> impl Future<Output = Result<T>> + Send {
+        let Self { sql, target, times } = self;
+        let rows = timed(times, target.fetch(fetch), Rows::is_empty);
+        async move { rows.await.and_then(decode).map_err(|error| describe(&sql, error)) }
     }
+}
+
+#[allow(clippy::disallowed_types, reason = "markers add only static text")]
+fn expand(sql: &SqlStr, engine: Engine) -> SqlStr {
+    match markers::expand(sql.as_str(), engine) {
+        Cow::Borrowed(_) => sql.clone(),
+        Cow::Owned(expanded) => sqlx::AssertSqlSafe(expanded).into_sql_str(),
+    }
+}
+
+/// Returns the statement's label, or the whole of one that has none, such as `BEGIN`.
+pub(crate) fn label(sql: &str) -> &str {
+    let comment = sql.strip_prefix("/*").and_then(|rest| rest.split_once("*/"));
+    comment.map_or(sql, |(label, _)| label.trim())
+}
+
+fn describe(sql: &SqlStr, error: sqlx::Error) -> DatabaseError {
+    DatabaseError::from_sqlx(&format!("running statement {}", label(sql.as_str())), error)
 }
 
 /// Records the time of a write, unless it changed nothing and so had nothing to commit.

@@ -5,8 +5,9 @@
 
 use sqlx::migrate::{MigrateError, Migrator};
 
-use crate::engine::timeouts;
-use crate::{Database, DatabaseError, Engine, Pools, Result, SchemaState, SqlContext};
+use crate::engine::{Pools, timeouts};
+use crate::error::SqlContext;
+use crate::{Database, DatabaseError, Engine, Result};
 
 mod migrations;
 mod online;
@@ -77,8 +78,7 @@ async fn applied_migrations(db: &Database) -> Result<Vec<(i64, String)>> {
             FROM pg_catalog.pg_class
            WHERE oid = to_regclass('_sqlx_migrations')",
     );
-    let context = "reading applied migrations";
-    let exists: i64 = db.read(sql).scalar().await.sql_context(context)?;
+    let exists: i64 = db.read(sql).scalar().await?;
     if exists == 0 {
         return Ok(Vec::new());
     }
@@ -91,13 +91,12 @@ async fn applied_migrations(db: &Database) -> Result<Vec<(i64, String)>> {
                ORDER BY version",
         )
         .fetch_all()
-        .await
-        .sql_context(context)?;
+        .await?;
     if applied.iter().any(|(version, ..)| *version < BASELINE_VERSION) {
         return Err(DatabaseError::SchemaVersion(
             "the database has a pre-release schema that cannot be upgraded; rebuild it from the \
              fileservers' disks: run `trued migrate` on a new database, then `trued inventory \
-             import`"
+             rebuild`"
                 .to_owned(),
         ));
     }
@@ -147,13 +146,36 @@ fn map_migrate_error(error: MigrateError) -> DatabaseError {
             "migration {version} in the database differs from the one in this binary; they come \
              from different builds. Run the build that created it, or rebuild it from the \
              fileservers' disks: run `trued migrate` on a new database, then `trued inventory \
-             import`"
+             rebuild`"
         )),
         MigrateError::Execute(source) | MigrateError::ExecuteMigration(source, _) => {
-            DatabaseError::Sql { context: "migrating the database", source }
+            DatabaseError::Sql { context: "migrating the database".into(), source }
         }
         other => DatabaseError::SchemaVersion(format!("migrating the database: {other}")),
     }
+}
+
+/// Compatibility of the database schema with this binary.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SchemaState {
+    Current,
+    /// This many migrations are pending.
+    Behind(usize),
+    /// Migrated by a newer version, but still compatible. Components of both versions can run side
+    /// by side.
+    Ahead {
+        /// The highest migration in the database.
+        found: i64,
+        /// The highest migration in this binary.
+        known: i64,
+    },
+    /// Migrated by a newer version and incompatible with this binary.
+    Incompatible {
+        /// The highest migration in the database.
+        found: i64,
+        /// The highest migration in this binary.
+        known: i64,
+    },
 }
 
 #[cfg(test)]

@@ -19,11 +19,12 @@ use tokio_util::sync::CancellationToken;
 use trued_runtime::clock;
 use trued_runtime::periodic::Ticker;
 
+use super::health::{DatabaseHealth, DatabaseState};
+use super::timeouts::{self, CONNECTION_TIMEOUT};
 use crate::engine::spare_reader::SpareReader;
-use crate::engine::timeouts;
 use crate::engine::write_times::WriteTimes;
-use crate::health::{DatabaseHealth, DatabaseState};
-use crate::{CONNECTION_TIMEOUT, DatabaseError, Result, SqlContext};
+use crate::error::SqlContext;
+use crate::{DatabaseError, Result};
 
 /// Includes the connection that the [`SpareReader`] keeps.
 const READ_POOL_SIZE: u32 = 9;
@@ -294,7 +295,7 @@ fn create_private_file(path: &str) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Pools;
+    use crate::engine::Pools;
     use crate::engine::transaction::Tx;
     use crate::scratch::ScratchDatabase;
 

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use sqlx::{PgConnection, SqliteConnection};
 
-use crate::engine::transaction::Tx;
-use crate::{Database, Pools, Result, SqlContext as _};
+/// Timeout for acquiring a connection. Also the SQLite busy timeout.
+pub(crate) const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Limit for ordinary statements. The slowest one measured, a candidate refresh after a rack
 /// failure in a fleet of 38 million repositories, takes about 30 s.
@@ -45,24 +45,4 @@ pub(crate) async fn limit_sqlite(
         .await?
         .set_progress_handler(DEADLINE_CHECK_INSTRUCTIONS, move || Instant::now() < deadline);
     Ok(())
-}
-
-/// Begins a transaction that uses `timeout` instead of [`DEFAULT`].
-pub(crate) async fn begin(db: &Database, timeout: Duration) -> Result<Tx> {
-    let mut tx = Tx::begin(db).await?;
-    if let Pools::Sqlite(file) = db.pools() {
-        file.reset_writer_after_use();
-    }
-    let result = match &mut tx {
-        Tx::Sqlite(transaction, _) => limit_sqlite(transaction, timeout).await,
-        Tx::Dedicated(connection) => limit_sqlite(connection, timeout).await,
-        Tx::Postgres(transaction, handle, _) => {
-            let sql = r"/* timeouts::begin, postgres */
-                SELECT set_config('statement_timeout', $1, true)";
-            let query = sqlx::query(sql).bind(timeout.as_millis().to_string());
-            handle.run(query.execute(&mut **transaction)).await.map(drop)
-        }
-    };
-    result.sql_context("setting a statement timeout")?;
-    Ok(tx)
 }

@@ -6,15 +6,17 @@
 
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use sqlx::sqlite::SqliteConnection;
 use sqlx::{Connection, Postgres, SqlStr, Sqlite, Transaction};
 use tokio::time::Instant;
 
 use crate::engine::postgres::{PoolHandle, PostgresBackend};
 use crate::engine::sqlite::SqliteBackend;
-use crate::engine::timeouts;
 use crate::engine::write_times::CommitTimer;
-use crate::{Database, DatabaseError, Engine, Pools, Result, SqlContext};
+use crate::engine::{Pools, timeouts};
+use crate::error::SqlContext;
+use crate::{Database, DatabaseError, Engine, Result};
 
 /// Maximum number of attempts for a transaction that conflicts with another.
 const MAX_ATTEMPTS: u32 = 5;
@@ -74,10 +76,35 @@ async fn should_retry(error: &DatabaseError, attempts: &mut u32) -> bool {
     true
 }
 
+/// A [`Database`], or a handle that adds audit entries to its transactions. A function whose change
+/// may be audited takes this, and so cannot write outside a transaction by accident.
+pub trait Transactional: Sync {
+    fn begin(&self) -> BoxFuture<'_, Result<BegunTransaction>>;
+
+    /// Returns the database for reads, and for clean-up that needs no audit entry.
+    fn unaudited(&self) -> &Database;
+}
+
+/// A transaction that only this crate can use.
+#[derive(Debug)]
+pub struct BegunTransaction(pub(crate) Tx);
+
+impl Transactional for Database {
+    fn begin(&self) -> BoxFuture<'_, Result<BegunTransaction>> {
+        Box::pin(async { Tx::begin_timed(self).await.map(BegunTransaction) })
+    }
+
+    fn unaudited(&self) -> &Database {
+        self
+    }
+}
+
 impl Tx {
-    /// Begins a transaction and writes the handle's pending audit entries in it, so that they
-    /// commit atomically with the change.
-    pub(crate) async fn begin(db: &Database) -> Result<Self> {
+    pub(crate) async fn begin(db: &dyn Transactional) -> Result<Self> {
+        Ok(db.begin().await?.0)
+    }
+
+    async fn begin_timed(db: &Database) -> Result<Self> {
         let started = Instant::now();
         let begun = match db.pools() {
             Pools::Sqlite(pools) => Self::begin_sqlite(pools).await,
@@ -88,10 +115,26 @@ impl Tx {
         if let Self::Sqlite(_, timer) | Self::Postgres(_, _, timer) = &mut tx {
             *timer = Some(CommitTimer { times: db.write_times.clone(), waited });
         }
-        for entry in db.audit_entries() {
-            // Boxed to keep the future small; most transactions have no audit entry.
-            Box::pin(entry.insert(&mut tx)).await?;
+        Ok(tx)
+    }
+
+    /// Begins a transaction that uses `timeout` instead of [`timeouts::DEFAULT`].
+    pub(crate) async fn begin_with_timeout(db: &Database, timeout: Duration) -> Result<Self> {
+        let mut tx = Self::begin(db).await?;
+        if let Pools::Sqlite(file) = db.pools() {
+            file.reset_writer_after_use();
         }
+        let result = match &mut tx {
+            Self::Sqlite(transaction, _) => timeouts::limit_sqlite(transaction, timeout).await,
+            Self::Dedicated(connection) => timeouts::limit_sqlite(connection, timeout).await,
+            Self::Postgres(transaction, handle, _) => {
+                let sql = r"/* transaction::begin_with_timeout, postgres */
+                    SELECT set_config('statement_timeout', $1, true)";
+                let query = sqlx::query(sql).bind(timeout.as_millis().to_string());
+                handle.run(query.execute(&mut **transaction)).await.map(drop)
+            }
+        };
+        result.sql_context("setting a statement timeout")?;
         Ok(tx)
     }
 
@@ -153,7 +196,7 @@ impl Tx {
                 timeouts::limit_sqlite(connection, timeouts::DEFAULT).await.sql_context(context)?;
                 let mut attempts = 0;
                 loop {
-                    match self.query("BEGIN IMMEDIATE").execute().await.sql_context(context) {
+                    match self.query("BEGIN IMMEDIATE").execute().await {
                         Err(error) if should_retry(&error, &mut attempts).await => {}
                         result => return result.map(drop),
                     }
@@ -162,7 +205,7 @@ impl Tx {
             Self::Postgres(..) => {
                 let sql = r"/* transaction::start_writing, postgres */
                     SELECT set_config('idle_in_transaction_session_timeout', '15s', true)";
-                self.query(sql).execute().await.sql_context(context)?;
+                self.query(sql).execute().await?;
                 Ok(())
             }
         }
@@ -179,7 +222,7 @@ impl Tx {
     /// write lock rules out conflicts.
     pub(crate) async fn savepoint(&mut self, sql: &'static str) -> Result<()> {
         if self.engine() == Engine::Postgres {
-            self.query(sql).execute().await.sql_context("executing a savepoint statement")?;
+            self.query(sql).execute().await?;
         }
         Ok(())
     }

@@ -1,8 +1,7 @@
 //! Lists as bind parameters.
 //!
-//! A list is bound as an array on PostgreSQL (`= ANY($1)`) and as JSON text on SQLite (`IN (SELECT
-//! value FROM json_each($1))`). Sets of rows are bound as JSON on both (`jsonb_to_recordset($1)`,
-//! `json_each($1)`).
+//! A list is bound as an array on PostgreSQL and as JSON text on SQLite. A statement reads it with
+//! a marker such as `{IN $1}`.
 
 use sqlx::encode::IsNull;
 use sqlx::error::BoxDynError;
@@ -10,7 +9,7 @@ use sqlx::postgres::{PgArgumentBuffer, PgTypeInfo};
 use sqlx::sqlite::{SqliteArgumentsBuffer, SqliteTypeInfo};
 use sqlx::{Encode, Postgres, Sqlite, Type};
 
-use crate::query::Query;
+use super::query::Query;
 
 /// A list of integers bound as one parameter.
 #[derive(Debug, Clone, Default)]
@@ -23,8 +22,8 @@ impl Ids {
 }
 
 impl Query<'_> {
-    /// Binds the keys, which must be distinct, and the values as the next two lists. A statement
-    /// finds a key's value by its position, so PostgreSQL has no join to plan.
+    /// Binds the keys, which must be distinct, and the values as the next two lists. The `PAIR`
+    /// marker finds a key's value by its position, so PostgreSQL has no join to plan.
     pub(crate) fn bind_pairs<K, V>(self, pairs: &[(K, V)]) -> Self
     where
         K: Copy + Into<i64>,

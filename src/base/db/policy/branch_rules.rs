@@ -5,8 +5,8 @@ use std::ops::RangeInclusive;
 use trued_model::branch_rules::{BranchRule, BranchRules};
 use trued_model::id::RepositoryId;
 
-use crate::engine::transaction::{Tx, retry_conflicts};
-use crate::{Database, DatabaseError, Result, SqlContext};
+use crate::engine::transaction::{Transactional, Tx, retry_conflicts};
+use crate::{Database, DatabaseError, Result};
 
 #[derive(sqlx_macros::FromRow)]
 struct StoredRules {
@@ -22,17 +22,13 @@ impl StoredRules {
     }
 }
 
+const CURRENT: &str = r"/* branch_rules::current */
+    SELECT version, rules
+      FROM branch_rules
+     WHERE id = 1";
+
 pub async fn current(db: &Database) -> Result<BranchRules> {
-    let row: StoredRules = db
-        .read(
-            r"/* branch_rules::current */
-              SELECT version, rules
-                FROM branch_rules
-               WHERE id = 1",
-        )
-        .fetch_one()
-        .await
-        .sql_context("reading the branch rules")?;
+    let row: StoredRules = db.read(CURRENT).fetch_one().await?;
     row.decode()
 }
 
@@ -45,18 +41,17 @@ pub async fn version(db: &Database) -> Result<i64> {
     )
     .scalar()
     .await
-    .sql_context("reading the version of the branch rules")
 }
 
 /// Adds a rule, or replaces the one with its name.
 ///
 /// # Errors
 /// Fails if the rule is invalid or the rules would exceed their limits.
-pub async fn set(db: &Database, rule: &BranchRule) -> Result<()> {
+pub async fn set(db: &dyn Transactional, rule: &BranchRule) -> Result<()> {
     retry_conflicts(|| try_set(db, rule)).await
 }
 
-async fn try_set(db: &Database, rule: &BranchRule) -> Result<()> {
+async fn try_set(db: &dyn Transactional, rule: &BranchRule) -> Result<()> {
     let mut tx = Tx::begin(db).await?;
     let mut rules = lock(&mut tx).await?;
     rules.set(rule.clone()).map_err(|error| DatabaseError::Rejected(error.to_string()))?;
@@ -64,11 +59,11 @@ async fn try_set(db: &Database, rule: &BranchRule) -> Result<()> {
 }
 
 /// Deletes a rule. Returns whether it existed.
-pub async fn remove(db: &Database, name: &str) -> Result<bool> {
+pub async fn remove(db: &dyn Transactional, name: &str) -> Result<bool> {
     retry_conflicts(|| try_remove(db, name)).await
 }
 
-async fn try_remove(db: &Database, name: &str) -> Result<bool> {
+async fn try_remove(db: &dyn Transactional, name: &str) -> Result<bool> {
     let mut tx = Tx::begin(db).await?;
     let mut rules = lock(&mut tx).await?;
     let Some(position) = rules.rules.iter().position(|rule| rule.name == name) else {
@@ -81,7 +76,11 @@ async fn try_remove(db: &Database, name: &str) -> Result<bool> {
 
 /// Replaces the rules with those from an agent, if they are newer. Returns whether they were. See
 /// [`BranchRules::adopted_by`] for `highest`.
-pub async fn adopt(db: &Database, found: &BranchRules, highest: RepositoryId) -> Result<bool> {
+pub async fn adopt(
+    db: &dyn Transactional,
+    found: &BranchRules,
+    highest: RepositoryId,
+) -> Result<bool> {
     let mut tx = Tx::begin(db).await?;
     let stored = lock(&mut tx).await?;
     if stored.version >= found.version {
@@ -109,35 +108,15 @@ pub(crate) async fn assume_labels(tx: &mut Tx, ids: RangeInclusive<RepositoryId>
 
 /// Reads the rules and locks them until the transaction ends.
 async fn lock(tx: &mut Tx) -> Result<BranchRules> {
-    let sql = tx.engine().sql(
-        r"/* branch_rules::lock, sqlite */
-          SELECT version, rules
-            FROM branch_rules
-           WHERE id = 1",
-        r"/* branch_rules::lock, postgres */
-          SELECT version, rules
-            FROM branch_rules
-           WHERE id = 1
-             FOR UPDATE",
-    );
-    let row: StoredRules =
-        tx.query(sql).fetch_one().await.sql_context("locking the branch rules")?;
+    let row: StoredRules = tx.query_locking(CURRENT, "FOR UPDATE").fetch_one().await?;
     row.decode()
 }
 
 /// Commits an operator's change. Its version is the time if possible, so that a restored database
 /// does not reuse a version that routers or agents know with other rules.
 async fn commit_change(mut tx: Tx, mut rules: BranchRules) -> Result<()> {
-    let now: i64 = tx
-        .query(
-            r"/* branch_rules::now */
-              SELECT now
-                FROM clock",
-        )
-        .scalar()
-        .await
-        .sql_context("reading the database clock")?;
-    rules.version = rules.version.saturating_add(1).max(now);
+    let now = tx.now().await?;
+    rules.version = rules.version.saturating_add(1).max(now.as_millis());
     write(&mut tx, &rules).await?;
     tx.commit().await
 }
@@ -154,7 +133,6 @@ async fn write(tx: &mut Tx, rules: &BranchRules) -> Result<()> {
     .bind(rules.version)
     .bind(json.as_str())
     .execute()
-    .await
-    .sql_context("writing the branch rules")?;
+    .await?;
     Ok(())
 }

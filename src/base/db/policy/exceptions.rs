@@ -5,8 +5,8 @@
 use trued_model::Timestamp;
 use trued_model::exception::{Effect, Exception, ExceptionKind};
 
-use crate::engine::transaction::Tx;
-use crate::{Database, Result, SqlContext};
+use crate::engine::transaction::{Transactional, Tx};
+use crate::{Database, Result};
 
 /// An [`Exception`] whose effect is still JSON text.
 #[derive(sqlx_macros::FromRow)]
@@ -51,15 +51,14 @@ async fn read(db: &Database, kind: &str) -> Result<Vec<Exception>> {
         )
         .bind(kind)
         .fetch_all()
-        .await
-        .sql_context("reading exceptions")?;
+        .await?;
     // A row that was edited by hand must not disable the others.
     Ok(rows.into_iter().filter_map(ExceptionRow::decode).collect())
 }
 
 /// Adds an exception, or replaces the one with the same target. Returns its ID.
 pub async fn put(
-    db: &Database,
+    db: &dyn Transactional,
     effect: &Effect,
     author: &str,
     reason: &str,
@@ -89,14 +88,13 @@ pub async fn put(
         .bind(reason)
         .bind(until)
         .scalar()
-        .await
-        .sql_context("storing an exception")?;
+        .await?;
     tx.commit().await?;
     Ok(id)
 }
 
 /// Deletes an exception. Returns whether it existed.
-pub async fn end(db: &Database, id: i64) -> Result<bool> {
+pub async fn end(db: &dyn Transactional, id: i64) -> Result<bool> {
     let mut tx = Tx::begin(db).await?;
     let deleted = tx
         .query(
@@ -106,8 +104,7 @@ pub async fn end(db: &Database, id: i64) -> Result<bool> {
         )
         .bind(id)
         .execute()
-        .await
-        .sql_context("ending an exception")?;
+        .await?;
     tx.commit_if_changed(deleted).await
 }
 
@@ -121,7 +118,6 @@ pub(crate) async fn keep_paused(tx: &mut Tx, goal: &str) -> Result<()> {
     )
     .bind(goal)
     .execute()
-    .await
-    .sql_context("removing the expiry of a pause")?;
+    .await?;
     Ok(())
 }

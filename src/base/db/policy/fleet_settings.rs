@@ -1,14 +1,10 @@
 //! Fleet-wide settings, which are read at every use, never cached. The replication factors are a
 //! copy of those in `policy.toml`, for queries and for components that do not load revisions.
 
-use std::time::Duration;
-
-use trued_model::Timestamp;
-use trued_model::circuit_breaker::{BreakerObservation, REBUILT, REBUILT_CAUSE};
 use trued_model::revision::ReplicationPolicy;
 
-use crate::engine::transaction::{Tx, retry_conflicts};
-use crate::{Database, DatabaseError, Engine, Result, SqlContext, circuit_breakers};
+use crate::engine::transaction::Tx;
+use crate::{Database, DatabaseError, Engine, Result};
 
 /// Locks the settings row until the transaction ends, to serialize changes to rows that may not
 /// exist yet. Does nothing on SQLite, where the transaction already holds the write lock.
@@ -21,8 +17,7 @@ pub(crate) async fn lock(tx: &mut Tx) -> Result<()> {
                  FOR UPDATE",
         )
         .execute()
-        .await
-        .sql_context("locking the fleet settings")?;
+        .await?;
     }
     Ok(())
 }
@@ -37,22 +32,20 @@ pub async fn default_replication_factor(db: &Database) -> Result<u32> {
                WHERE id = 1",
         )
         .scalar()
-        .await
-        .sql_context("reading the default replication factor")?;
+        .await?;
     u32::try_from(factor).map_err(|_| {
         DatabaseError::InvalidData(format!("default replication factor is out of range: {factor}"))
     })
 }
 
-const MINIMUM: &str = r"/* fleet_settings::min_replication_factor */
+pub(crate) const MINIMUM: &str = r"/* fleet_settings::min_replication_factor */
     SELECT min_replication_factor
       FROM fleet_settings
      WHERE id = 1";
 
 /// Returns the lowest replication factor that a repository may be given.
 pub async fn min_replication_factor(db: &Database) -> Result<u32> {
-    let factor: i64 =
-        db.read(MINIMUM).scalar().await.sql_context("reading the minimum replication factor")?;
+    let factor: i64 = db.read(MINIMUM).scalar().await?;
     u32::try_from(factor).map_err(|_| {
         DatabaseError::InvalidData(format!("minimum replication factor is out of range: {factor}"))
     })
@@ -76,8 +69,7 @@ pub(crate) async fn store_factors(tx: &mut Tx, factors: ReplicationPolicy) -> Re
     .bind(i64::from(factors.default))
     .bind(i64::from(factors.minimum))
     .execute()
-    .await
-    .sql_context("storing the fleet's replication factors")?;
+    .await?;
     Ok(())
 }
 
@@ -95,8 +87,7 @@ pub(crate) async fn retry_below_minimum(tx: &mut Tx, goal: &str) -> Result<()> {
     )
     .bind(goal)
     .execute()
-    .await
-    .sql_context("retrying findings below the old minimum")?;
+    .await?;
     Ok(())
 }
 
@@ -110,40 +101,4 @@ pub async fn awaits_goals(db: &Database) -> Result<bool> {
     )
     .scalar()
     .await
-    .sql_context("checking for a rebuilt database")
-}
-
-/// Records a rebuild and trips its breaker, if the database lacks repositories or fileservers and
-/// has never had an operator's goals. Call it before filling the database.
-pub async fn mark_rebuilt_if_empty(db: &Database) -> Result<()> {
-    retry_conflicts(|| try_mark_rebuilt(db)).await
-}
-
-async fn try_mark_rebuilt(db: &Database) -> Result<()> {
-    let mut tx = Tx::begin(db).await?;
-    let marked: Option<Timestamp> = tx
-        .query(
-            r"/* fleet_settings::mark_rebuilt */
-              UPDATE fleet_settings
-                 SET rebuilt_at = (SELECT now FROM clock)
-               WHERE id = 1
-                 AND rebuilt_at IS NULL
-                 AND ((SELECT min(id) FROM repositories) IS NULL
-                      OR (SELECT min(id) FROM fileservers) IS NULL)
-                 AND NOT EXISTS (SELECT 1
-                                   FROM revision_files
-                                  WHERE origin = 'operator' AND path <> 'policy.toml')
-              RETURNING rebuilt_at",
-        )
-        .optional_scalar()
-        .await
-        .sql_context("recording a rebuild")?;
-    // Dispatch would trip the breaker too, but health must not depend on a dispatch round.
-    if let Some(at) = marked {
-        let cause = Some(REBUILT_CAUSE.to_owned());
-        let observation =
-            BreakerObservation { cause, at, reset_count: 1, reset_delay: Duration::ZERO };
-        circuit_breakers::apply_observation(&mut tx, REBUILT, &observation).await?;
-    }
-    tx.commit().await
 }

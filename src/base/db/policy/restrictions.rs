@@ -18,7 +18,7 @@ use trued_model::placement::RuleResult;
 
 use crate::engine::transaction::{Tx, retry_conflicts};
 use crate::engine::values::{Ids, Strings};
-use crate::{Database, Result, SqlContext, repositories};
+use crate::{Database, Result, repository_lock};
 
 /// The results of the rules, by repository.
 pub type RuleResults = BTreeMap<RepositoryId, Vec<RuleResult>>;
@@ -97,8 +97,7 @@ pub async fn record_pass(db: &Database, revision: i64) -> Result<()> {
     )
     .bind(revision)
     .execute()
-    .await
-    .sql_context("recording a pass of the placement rules")?;
+    .await?;
     Ok(())
 }
 
@@ -199,19 +198,12 @@ async fn restrictions_of(
     db: &Database,
     ids: &[RepositoryId],
 ) -> Result<BTreeMap<RepositoryId, i64>> {
-    let sql = db.engine().sql(
-        r"/* restrictions::of_repositories, sqlite */
-          SELECT id, restriction_id
-            FROM repositories
-           WHERE id IN (SELECT value FROM json_each($1))",
-        r"/* restrictions::of_repositories, postgres */
-          SELECT id, restriction_id
-            FROM repositories
-           WHERE id = ANY($1)",
-    );
+    let sql = r"/* restrictions::of_repositories */
+        SELECT id, restriction_id
+          FROM repositories
+         WHERE id {IN $1}";
     let ids = Ids::of(ids);
-    let rows: Vec<(RepositoryId, i64)> =
-        db.read(sql).bind(&ids).fetch_all().await.sql_context("reading restrictions")?;
+    let rows: Vec<(RepositoryId, i64)> = db.read(sql).bind(&ids).fetch_all().await?;
     Ok(rows.into_iter().collect())
 }
 
@@ -229,18 +221,11 @@ async fn verdicts_of(
     if ids.0.is_empty() {
         return Ok(stored);
     }
-    let sql = db.engine().sql(
-        r"/* restrictions::verdicts, sqlite */
-          SELECT restriction_id, goal, fileserver_id, allowed, strict
-            FROM restriction_verdicts
-           WHERE restriction_id IN (SELECT value FROM json_each($1))",
-        r"/* restrictions::verdicts, postgres */
-          SELECT restriction_id, goal, fileserver_id, allowed, strict
-            FROM restriction_verdicts
-           WHERE restriction_id = ANY($1)",
-    );
-    let rows: Vec<VerdictRow> =
-        db.read(sql).bind(&ids).fetch_all().await.sql_context("reading verdicts of rules")?;
+    let sql = r"/* restrictions::verdicts */
+        SELECT restriction_id, goal, fileserver_id, allowed, strict
+          FROM restriction_verdicts
+         WHERE restriction_id {IN $1}";
+    let rows: Vec<VerdictRow> = db.read(sql).bind(&ids).fetch_all().await?;
     for VerdictRow { restriction_id, goal, fileserver_id, allowed, strict } in rows {
         let verdict = Verdict { goal, fileserver_id, allowed, strict };
         stored.entry(restriction_id).or_default().insert(verdict);
@@ -253,46 +238,28 @@ async fn assign(db: &Database, ids: &Ids, verdicts: &Verdicts) -> Result<()> {
     let mut tx = Tx::begin_non_durable(db).await?;
     let restriction =
         if verdicts.is_empty() { UNRESTRICTED } else { store(&mut tx, verdicts).await? };
-    repositories::lock_all(&mut tx, ids).await?;
-    let sql = tx.engine().sql(
-        r"/* restrictions::assign, sqlite */
-          UPDATE repositories
-             SET restriction_id = $2
-           WHERE id IN (SELECT value FROM json_each($1))",
-        r"/* restrictions::assign, postgres */
-          UPDATE repositories
-             SET restriction_id = $2
-           WHERE id = ANY($1)",
-    );
-    tx.query(sql)
-        .bind(ids)
-        .bind(restriction)
-        .execute()
-        .await
-        .sql_context("assigning a restriction")?;
+    repository_lock::lock_all(&mut tx, ids).await?;
+    let sql = r"/* restrictions::assign */
+        UPDATE repositories
+           SET restriction_id = $2
+         WHERE id {IN $1}";
+    tx.query(sql).bind(ids).bind(restriction).execute().await?;
     tx.commit().await
 }
 
 /// Makes the verdicts of these repositories unknown, because something that rules read has changed.
-/// Locks only those that have any, in the order of [`repositories::lock_all`].
+/// Locks only those that have any, in the order of [`crate::repository_lock::lock_all`].
 pub(crate) async fn forget(tx: &mut Tx, ids: &Ids) -> Result<()> {
-    let sql = tx.engine().sql(
-        r"/* restrictions::forget, sqlite */
-          UPDATE repositories
-             SET restriction_id = 0
-           WHERE id IN (SELECT value FROM json_each($1))
-             AND restriction_id <> 0",
-        r"/* restrictions::forget, postgres */
-          UPDATE repositories
-             SET restriction_id = 0
-           WHERE id = ANY(ARRAY(SELECT id
-                                  FROM repositories
-                                 WHERE id = ANY($1::bigint[])
-                                   AND restriction_id <> 0
-                                 ORDER BY id
-                                   FOR NO KEY UPDATE))",
-    );
-    tx.query(sql).bind(ids).execute().await.sql_context("forgetting restrictions")?;
+    let sql = r"/* restrictions::forget */
+        UPDATE repositories
+           SET restriction_id = 0
+         WHERE id {IN (SELECT id
+                         FROM repositories
+                        WHERE id {IN $1}
+                          AND restriction_id <> 0
+                        ORDER BY id
+                         {FOR NO KEY UPDATE})}";
+    tx.query(sql).bind(ids).execute().await?;
     Ok(())
 }
 
@@ -304,7 +271,6 @@ const RENEW: &str = r"/* restrictions::renew */
 
 /// Creates the restriction unless it exists, and returns its ID.
 async fn store(tx: &mut Tx, verdicts: &Verdicts) -> Result<i64> {
-    let context = "storing a restriction";
     let mut hasher = blake3::Hasher::new();
     for Verdict { goal, fileserver_id, allowed, strict } in verdicts {
         hasher.update(format!("{goal} {fileserver_id} {allowed} {strict}\n").as_bytes());
@@ -315,7 +281,7 @@ async fn store(tx: &mut Tx, verdicts: &Verdicts) -> Result<i64> {
     let id = (i64::from_be_bytes(prefix) & i64::MAX).max(1);
 
     // Renewing first either protects the row from `delete_unused`, or waits until it is gone.
-    tx.query(RENEW).bind(id).bind(RENEW_AFTER_MS).execute().await.sql_context(context)?;
+    tx.query(RENEW).bind(id).bind(RENEW_AFTER_MS).execute().await?;
     tx.query(
         r"/* restrictions::insert */
           INSERT INTO restrictions (id, digest, used_at)
@@ -325,27 +291,18 @@ async fn store(tx: &mut Tx, verdicts: &Verdicts) -> Result<i64> {
     .bind(id)
     .bind(digest.to_hex().to_string())
     .execute()
-    .await
-    .sql_context(context)?;
+    .await?;
 
     // An existing row has lost the verdicts of a rule that was turned off and on again.
-    let sql = tx.engine().sql(
-        r"/* restrictions::insert_verdicts, sqlite */
-          INSERT INTO restriction_verdicts (restriction_id, goal, fileserver_id, allowed, strict)
-          SELECT $1, value->>'goal', value->>'fileserver_id', value->>'allowed', value->>'strict'
-            FROM json_each($2)
-           WHERE (SELECT count(*) FROM restriction_verdicts WHERE restriction_id = $1) < $3
-              ON CONFLICT DO NOTHING",
-        r"/* restrictions::insert_verdicts, postgres */
-          INSERT INTO restriction_verdicts (restriction_id, goal, fileserver_id, allowed, strict)
-          SELECT $1, v.goal, v.fileserver_id, v.allowed, v.strict
-            FROM jsonb_to_recordset($2)
-                 AS v (goal TEXT, fileserver_id BIGINT, allowed BOOLEAN, strict BOOLEAN)
-           WHERE (SELECT count(*) FROM restriction_verdicts WHERE restriction_id = $1) < $3
-              ON CONFLICT DO NOTHING",
-    );
+    let sql = r"/* restrictions::insert_verdicts */
+        INSERT INTO restriction_verdicts (restriction_id, goal, fileserver_id, allowed, strict)
+        SELECT $1, v.goal, v.fileserver_id, v.allowed, v.strict
+          FROM {ROWS $2
+               AS v (goal TEXT, fileserver_id BIGINT, allowed BOOLEAN, strict BOOLEAN)}
+         WHERE (SELECT count(*) FROM restriction_verdicts WHERE restriction_id = $1) < $3
+            ON CONFLICT DO NOTHING";
     let count = i64::try_from(verdicts.len()).unwrap_or(i64::MAX);
-    tx.query(sql).bind(id).bind(Json(verdicts)).bind(count).execute().await.sql_context(context)?;
+    tx.query(sql).bind(id).bind(Json(verdicts)).bind(count).execute().await?;
     Ok(id)
 }
 
@@ -357,22 +314,16 @@ pub async fn any(db: &Database) -> Result<bool> {
     )
     .scalar()
     .await
-    .sql_context("checking for restrictions")
 }
 
 /// Deletes the verdicts of all rules but these. Returns whether there were any.
 pub async fn retain_rules(db: &Database, goals: Vec<String>) -> Result<bool> {
-    let sql = db.engine().sql(
-        r"/* restrictions::retain_rules, sqlite */
-          DELETE FROM restriction_verdicts
-           WHERE goal NOT IN (SELECT value FROM json_each($1))",
-        r"/* restrictions::retain_rules, postgres */
-          DELETE FROM restriction_verdicts
-           WHERE goal <> ALL($1)",
-    );
+    let sql = r"/* restrictions::retain_rules */
+        DELETE FROM restriction_verdicts
+         WHERE goal {NOT IN $1}";
     let goals = Strings(goals);
-    let deleted = db.write(sql).bind(&goals).execute().await;
-    Ok(deleted.sql_context("deleting the verdicts of former rules")? > 0)
+    let deleted = db.write(sql).bind(&goals).execute().await?;
+    Ok(deleted > 0)
 }
 
 /// Returns the next repositories by ID, including removed ones.
@@ -389,14 +340,12 @@ pub async fn page(db: &Database, after: RepositoryId, limit: i64) -> Result<Vec<
     .bind(limit)
     .scalars()
     .await
-    .sql_context("listing repositories for the placement rules")
 }
 
 /// Protects the restrictions of these repositories from [`delete_unused`].
 pub async fn mark_used(db: &Database, ids: &[RepositoryId]) -> Result<()> {
     for id in distinct(&restrictions_of(db, ids).await?) {
-        let renewed = db.write(RENEW).bind(id).bind(RENEW_AFTER_MS).execute().await;
-        renewed.sql_context("marking a restriction as used")?;
+        db.write(RENEW).bind(id).bind(RENEW_AFTER_MS).execute().await?;
     }
     Ok(())
 }
@@ -415,5 +364,4 @@ pub async fn delete_unused(db: &Database, pass_started: Timestamp) -> Result<u64
     .bind(pass_started - KEEP_UNUSED)
     .execute()
     .await
-    .sql_context("deleting unused restrictions")
 }

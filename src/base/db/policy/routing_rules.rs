@@ -3,11 +3,10 @@
 use std::collections::BTreeMap;
 
 use trued_model::id::FileserverId;
-use trued_model::routing_rules::{Attributes, ReadSource};
+use trued_model::routing_rules::Attributes;
 
 use crate::engine::transaction::Tx;
-use crate::routing::ReadReplica;
-use crate::{Database, Result, SqlContext};
+use crate::{Database, Result};
 
 /// Returns the rules of the revision in force.
 pub async fn current(db: &Database) -> Result<String> {
@@ -19,7 +18,6 @@ pub async fn current(db: &Database) -> Result<String> {
     )
     .scalar()
     .await
-    .sql_context("reading the routing rules")
 }
 
 pub(crate) async fn store(tx: &mut Tx, rules: &str) -> Result<()> {
@@ -31,8 +29,7 @@ pub(crate) async fn store(tx: &mut Tx, rules: &str) -> Result<()> {
     )
     .bind(rules)
     .execute()
-    .await
-    .sql_context("storing the routing rules")?;
+    .await?;
     Ok(())
 }
 
@@ -55,8 +52,7 @@ pub async fn attributes(db: &Database) -> Result<BTreeMap<FileserverId, Attribut
                 LEFT JOIN fileserver_labels l ON l.fileserver_id = f.id",
         )
         .fetch_all()
-        .await
-        .sql_context("reading fileserver versions and labels")?;
+        .await?;
 
     let mut by_fileserver = BTreeMap::<FileserverId, Attributes>::new();
     for AttributeRow { id, agent_version, key, value } in rows {
@@ -65,17 +61,4 @@ pub async fn attributes(db: &Database) -> Result<BTreeMap<FileserverId, Attribut
         entry.labels.0.extend(key.zip(value));
     }
     Ok(by_fileserver)
-}
-
-/// Describes `replicas` to the rules, in the same order.
-pub fn sources<'a>(
-    replicas: &'a [ReadReplica],
-    attributes: &'a BTreeMap<FileserverId, Attributes>,
-) -> Vec<ReadSource<'a>> {
-    let describe = |replica: &'a ReadReplica| ReadSource {
-        name: &replica.endpoint.name,
-        rack: &replica.rack,
-        attributes: attributes.get(&replica.fileserver),
-    };
-    replicas.iter().map(describe).collect()
 }

@@ -9,48 +9,38 @@ use std::time::Duration;
 
 use sqlx::types::Json;
 use trued_model::attempt::{Attempt, AttemptState, Plan};
+use trued_model::audit::AuditAction;
 use trued_model::finding::{Deferral, Finding};
 use trued_model::id::{AttemptId, FileserverId, FindingId, RepositoryId};
 use trued_model::step::Step;
 use trued_model::{ByteSize, Millis, Timestamp};
 
+use super::findings::{ActionContext, audit_and_commit};
 use crate::engine::transaction::{Tx, retry_conflicts};
 use crate::engine::values::{Ids, Strings};
-use crate::findings::{ActionContext, audit_and_commit};
-use crate::{Database, Result, SqlContext};
-use completion::{Ending, FindingTransition, archive, now};
+use crate::storage::guards::IS_LEASE_VALID;
+use crate::{Database, Result};
+use completion::{Ending, FindingTransition, archive};
 
 pub use completion::{
     CleanupNeeded, cancel_obsolete, finish, has_lost_or_obsolete, preempt, reap_lost,
 };
 pub use write_lock::renew_write_lock;
 
-pub(crate) use completion::SucceededAttempt;
-
 mod completion;
 mod write_lock;
-
-const ADMITTING: &str = "admitting attempts";
 
 /// Returns all queued and running attempts, including those with expired leases. The concurrency
 /// limits bound the result. Attempts with unknown steps are left to the newer version that created
 /// them.
 pub async fn live(db: &Database) -> Result<Vec<Attempt>> {
-    let sql = db.engine().sql(
-        r"/* attempts::live, sqlite */
-          SELECT id, finding_id, goal, subject, repair, number, state, priority_class, priority,
-                 plan, epoch, worker, lease_until, queued_at, started_at, progress
-            FROM attempts
-           WHERE step IN (SELECT value FROM json_each($1))
-           ORDER BY id",
-        r"/* attempts::live, postgres */
-          SELECT id, finding_id, goal, subject, repair, number, state, priority_class, priority,
-                 plan, epoch, worker, lease_until, queued_at, started_at, progress
-            FROM attempts
-           WHERE step = ANY($1)
-           ORDER BY id",
-    );
-    db.read(sql).bind(known_steps()).fetch_all().await.sql_context("reading live attempts")
+    let sql = r"/* attempts::live */
+        SELECT id, finding_id, goal, subject, repair, number, state, priority_class, priority,
+               plan, epoch, worker, lease_until, queued_at, started_at, progress
+          FROM attempts
+         WHERE step {IN $1}
+         ORDER BY id";
+    db.read(sql).bind(known_steps()).fetch_all().await
 }
 
 /// Returns the repositories that live attempts are modifying on a fileserver, including attempts
@@ -69,7 +59,6 @@ pub async fn repositories_under_repair(
     .bind(fileserver)
     .scalars()
     .await
-    .sql_context("reading repositories under repair on a fileserver")
 }
 
 /// Names of the steps that this binary supports.
@@ -105,12 +94,13 @@ pub async fn started_since(db: &Database, since: Timestamp) -> Result<Vec<StartC
     .bind(since)
     .fetch_all()
     .await
-    .sql_context("counting started attempts")
 }
 
 /// JSON form of a plan, for the bulk insert.
 #[derive(serde::Serialize)]
 struct PlanRow<'a> {
+    /// Attempts get their IDs in this order.
+    place: usize,
     finding_id: FindingId,
     repository_id: Option<RepositoryId>,
     step: &'static str,
@@ -122,9 +112,10 @@ struct PlanRow<'a> {
     batched: bool,
 }
 
-impl<'a> From<&'a (Finding, Plan)> for PlanRow<'a> {
-    fn from((finding, plan): &'a (Finding, Plan)) -> Self {
+impl<'a> PlanRow<'a> {
+    fn new((place, (finding, plan)): (usize, &'a (Finding, Plan))) -> Self {
         Self {
+            place,
             finding_id: finding.id,
             repository_id: plan.repository_id,
             step: plan.step.as_str(),
@@ -148,7 +139,7 @@ pub async fn enqueue(
     if planned.is_empty() {
         return Ok(Vec::new());
     }
-    let rows: Vec<PlanRow<'_>> = planned.iter().map(PlanRow::from).collect();
+    let rows: Vec<PlanRow<'_>> = planned.iter().enumerate().map(PlanRow::new).collect();
     retry_conflicts(|| try_enqueue(db, &rows)).await
 }
 
@@ -159,50 +150,27 @@ async fn try_enqueue(db: &Database, rows: &[PlanRow<'_>]) -> Result<Vec<(Attempt
     let findings = Ids(rows.iter().map(|row| row.finding_id.0).collect());
     let ready = lock_ready(&mut tx, &findings).await?;
 
-    let sql = tx.engine().sql(
-        r"/* attempts::enqueue, sqlite */
-          INSERT INTO attempts (finding_id, goal, subject, repository_id, repair, step, number,
-                                state, priority_class, priority, optional, plan, source_id,
-                                destination_id, bytes, batched, queued_at)
-          SELECT f.id, f.goal, f.subject, a.value->>'repository_id', f.repair, a.value->>'step',
-                 1 + COALESCE((SELECT max(h.number)
-                                 FROM attempt_history h
-                                WHERE h.finding_id = f.id),
-                              0),
-                 'queued', f.priority_class, f.priority, a.value->>'optional', a.value->'plan',
-                 a.value->>'source_id', a.value->>'destination_id', a.value->>'bytes',
-                 a.value->>'batched', (SELECT now FROM clock)
-            FROM json_each($1) AS a
-            JOIN findings f ON f.id = a.value->>'finding_id'
-           WHERE f.repair IS NOT NULL AND f.id IN (SELECT value FROM json_each($2))
-           ORDER BY a.key
-              ON CONFLICT DO NOTHING
-          RETURNING id, finding_id",
-        r"/* attempts::enqueue, postgres */
-          INSERT INTO attempts (finding_id, goal, subject, repository_id, repair, step, number,
-                                state, priority_class, priority, optional, plan, source_id,
-                                destination_id, bytes, batched, queued_at)
-          SELECT f.id, f.goal, f.subject, a.repository_id, f.repair, a.step,
-                 1 + COALESCE((SELECT max(h.number)
-                                 FROM attempt_history h
-                                WHERE h.finding_id = f.id),
-                              0),
-                 'queued', f.priority_class, f.priority, a.optional, a.plan, a.source_id,
-                 a.destination_id, a.bytes, a.batched, (SELECT now FROM clock)
-            FROM ROWS FROM (jsonb_to_recordset($1) AS (
-                     finding_id BIGINT, repository_id BIGINT, step TEXT, optional BOOLEAN,
-                     plan JSONB, source_id BIGINT, destination_id BIGINT, bytes BIGINT,
-                     batched BOOLEAN))
-                 WITH ORDINALITY AS a (finding_id, repository_id, step, optional, plan, source_id,
-                                       destination_id, bytes, batched, place)
-            JOIN findings f ON f.id = a.finding_id
-           WHERE f.repair IS NOT NULL AND f.id = ANY($2)
-           ORDER BY a.place
-              ON CONFLICT DO NOTHING
-          RETURNING id, finding_id",
-    );
+    let sql = r"/* attempts::enqueue */
+        INSERT INTO attempts (finding_id, goal, subject, repository_id, repair, step, number,
+                              state, priority_class, priority, optional, plan, source_id,
+                              destination_id, bytes, batched, queued_at)
+        SELECT f.id, f.goal, f.subject, a.repository_id, f.repair, a.step,
+               1 + COALESCE((SELECT max(h.number)
+                               FROM attempt_history h
+                              WHERE h.finding_id = f.id),
+                            0),
+               'queued', f.priority_class, f.priority, a.optional, a.plan, a.source_id,
+               a.destination_id, a.bytes, a.batched, (SELECT now FROM clock)
+          FROM {ROWS $1 AS a (place BIGINT, finding_id BIGINT, repository_id BIGINT, step TEXT,
+                              optional BOOLEAN, plan JSONB, source_id BIGINT,
+                              destination_id BIGINT, bytes BIGINT, batched BOOLEAN)}
+          JOIN findings f ON f.id = a.finding_id
+         WHERE f.repair IS NOT NULL AND f.id {IN $2}
+         ORDER BY a.place
+            ON CONFLICT DO NOTHING
+        RETURNING id, finding_id";
     let created: Vec<(AttemptId, FindingId)> =
-        tx.query(sql).bind(Json(rows)).bind(&ready).fetch_all().await.sql_context(ADMITTING)?;
+        tx.query(sql).bind(Json(rows)).bind(&ready).fetch_all().await?;
 
     let running = Ids(created.iter().map(|(_, finding)| finding.0).collect());
     mark_running(&mut tx, &running).await?;
@@ -211,36 +179,24 @@ async fn try_enqueue(db: &Database, rows: &[PlanRow<'_>]) -> Result<Vec<(Attempt
 }
 
 async fn mark_running(tx: &mut Tx, findings: &Ids) -> Result<()> {
-    let sql = tx.engine().sql(
-        r"/* attempts::start_findings, sqlite */
-          UPDATE findings
-             SET state = 'running', deferral = NULL
-           WHERE id IN (SELECT value FROM json_each($1))",
-        r"/* attempts::start_findings, postgres */
-          UPDATE findings
-             SET state = 'running', deferral = NULL
-           WHERE id = ANY($1)",
-    );
-    tx.query(sql).bind(findings).execute().await.sql_context(ADMITTING)?;
+    let sql = r"/* attempts::start_findings */
+        UPDATE findings
+           SET state = 'running', deferral = NULL
+         WHERE id {IN $1}";
+    tx.query(sql).bind(findings).execute().await?;
     Ok(())
 }
 
 /// Locks and returns those of the given findings that are ready.
 async fn lock_ready(tx: &mut Tx, ids: &Ids) -> Result<Ids> {
-    let sql = tx.engine().sql(
-        r"/* attempts::lock_ready, sqlite */
-          SELECT id
-            FROM findings
-           WHERE id IN (SELECT value FROM json_each($1)) AND state = 'ready'",
-        // Forces a lookup by ID: the index of ready findings may be very large.
-        r"/* attempts::lock_ready, postgres */
-          SELECT id
-            FROM findings
-           WHERE id = ANY($1) AND state || '' = 'ready'
-           ORDER BY id
-             FOR UPDATE",
-    );
-    let ready = tx.query(sql).bind(ids).scalars().await.sql_context("locking ready findings")?;
+    // Forces a lookup by ID: the index of ready findings may be very large.
+    let sql = r"/* attempts::lock_ready */
+        SELECT id
+          FROM findings
+         WHERE id {IN $1} AND state {postgres: || ''} = 'ready'
+         {postgres: ORDER BY id}
+          {FOR UPDATE}";
+    let ready = tx.query(sql).bind(ids).scalars().await?;
     Ok(Ids(ready))
 }
 
@@ -278,30 +234,17 @@ pub async fn claim_matching(
 /// Read-only check that avoids a transaction and a write lock. Workers poll frequently, and the
 /// queue is usually empty.
 async fn has_queued(db: &Database, steps: &Strings, batched: Option<bool>) -> Result<bool> {
-    let sql = db.engine().sql(
-        r"/* attempts::has_queued, sqlite */
-          SELECT EXISTS (SELECT 1
-                           FROM attempts
-                          WHERE state = 'queued'
-                            AND step IN (SELECT value FROM json_each($1))
-                            AND (batched = $2 OR $2 IS NULL))",
-        // Fetches the first row by index. With `EXISTS`, a query planner that expects many matches
-        // scans past all finished attempts.
-        r"/* attempts::has_queued, postgres */
-          SELECT (SELECT id
-                    FROM attempts
-                   WHERE state = 'queued'
-                     AND step = ANY($1)
-                     AND (batched = $2 OR $2 IS NULL)
-                   ORDER BY optional, priority DESC, id
-                   LIMIT 1) IS NOT NULL",
-    );
-    db.read(sql)
-        .bind(steps)
-        .bind(batched)
-        .scalar()
-        .await
-        .sql_context("checking for queued attempts")
+    // Fetches the first row by index. With `EXISTS`, a query planner that expects many matches
+    // scans past all finished attempts.
+    let sql = r"/* attempts::has_queued */
+        SELECT (SELECT id
+                  FROM attempts
+                 WHERE state = 'queued'
+                   AND step {IN $1}
+                   AND (batched = $2 OR $2 IS NULL)
+                 {postgres: ORDER BY optional, priority DESC, id}
+                 LIMIT 1) IS NOT NULL";
+    db.read(sql).bind(steps).bind(batched).scalar().await
 }
 
 async fn try_claim(
@@ -312,35 +255,18 @@ async fn try_claim(
     steps: &Strings,
     batched: Option<bool>,
 ) -> Result<Vec<Attempt>> {
-    let context = "claiming attempts";
     let mut tx = Tx::begin(db).await?;
-    let sql = tx.engine().sql(
-        r"/* attempts::choose, sqlite */
-          SELECT id, step
-            FROM attempts
-           WHERE state = 'queued'
-             AND step IN (SELECT value FROM json_each($1))
-             AND (batched = $3 OR $3 IS NULL)
-           ORDER BY optional, priority DESC, id
-           LIMIT $2",
-        r"/* attempts::choose, postgres */
-          SELECT id, step
-            FROM attempts
-           WHERE state = 'queued'
-             AND step = ANY($1)
-             AND (batched = $3 OR $3 IS NULL)
-           ORDER BY optional, priority DESC, id
-           LIMIT $2
-             FOR UPDATE SKIP LOCKED",
-    );
-    let queued: Vec<(i64, String)> = tx
-        .query(sql)
-        .bind(steps)
-        .bind(limit)
-        .bind(batched)
-        .fetch_all()
-        .await
-        .sql_context(context)?;
+    let sql = r"/* attempts::choose */
+        SELECT id, step
+          FROM attempts
+         WHERE state = 'queued'
+           AND step {IN $1}
+           AND (batched = $3 OR $3 IS NULL)
+         ORDER BY optional, priority DESC, id
+         LIMIT $2
+          {FOR UPDATE SKIP LOCKED}";
+    let queued: Vec<(i64, String)> =
+        tx.query(sql).bind(steps).bind(limit).bind(batched).fetch_all().await?;
     if queued.is_empty() {
         return Ok(Vec::new());
     }
@@ -374,31 +300,15 @@ fn outlives_repository(step: &str) -> bool {
 /// Increments the repair epoch of each attempt's repository. A repository has at most one live
 /// attempt. `outliving` lists the attempts that also run on a removed repository.
 async fn increment_epochs(tx: &mut Tx, attempts: &Ids, outliving: &Ids) -> Result<()> {
-    let sql = tx.engine().sql(
-        r"/* attempts::increment_epochs, sqlite */
-          UPDATE repositories
-             SET repair_epoch = repair_epoch + 1
-           WHERE id IN (SELECT a.repository_id
-                          FROM attempts a
-                          JOIN repositories p ON p.id = a.repository_id
-                         WHERE a.id IN (SELECT value FROM json_each($1))
-                           AND (p.removed_at IS NULL
-                                OR a.id IN (SELECT value FROM json_each($2))))",
-        r"/* attempts::increment_epochs, postgres */
-          UPDATE repositories
-             SET repair_epoch = repair_epoch + 1
-           WHERE id = ANY (ARRAY(SELECT a.repository_id
-                                   FROM attempts a
-                                   JOIN repositories p ON p.id = a.repository_id
-                                  WHERE a.id = ANY($1)
-                                    AND (p.removed_at IS NULL OR a.id = ANY($2))))",
-    );
-    tx.query(sql)
-        .bind(attempts)
-        .bind(outliving)
-        .execute()
-        .await
-        .sql_context("incrementing repair epochs")?;
+    let sql = r"/* attempts::increment_epochs */
+        UPDATE repositories
+           SET repair_epoch = repair_epoch + 1
+         WHERE id {IN (SELECT a.repository_id
+                         FROM attempts a
+                         JOIN repositories p ON p.id = a.repository_id
+                        WHERE a.id {IN $1}
+                          AND (p.removed_at IS NULL OR a.id {IN $2}))}";
+    tx.query(sql).bind(attempts).bind(outliving).execute().await?;
     Ok(())
 }
 
@@ -408,25 +318,13 @@ async fn increment_tombstone_epochs(tx: &mut Tx, outliving: &Ids) -> Result<()> 
     if outliving.0.is_empty() {
         return Ok(());
     }
-    let sql = tx.engine().sql(
-        r"/* attempts::increment_tombstone_epochs, sqlite */
-          UPDATE tombstones
-             SET repair_epoch = repair_epoch + 1
-           WHERE repository_id IN (SELECT repository_id
-                                     FROM attempts
-                                    WHERE id IN (SELECT value FROM json_each($1)))",
-        r"/* attempts::increment_tombstone_epochs, postgres */
-          UPDATE tombstones
-             SET repair_epoch = repair_epoch + 1
-           WHERE repository_id = ANY (ARRAY(SELECT repository_id
-                                              FROM attempts
-                                             WHERE id = ANY($1)))",
-    );
-    tx.query(sql)
-        .bind(outliving)
-        .execute()
-        .await
-        .sql_context("incrementing tombstone repair epochs")?;
+    let sql = r"/* attempts::increment_tombstone_epochs */
+        UPDATE tombstones
+           SET repair_epoch = repair_epoch + 1
+         WHERE repository_id {IN (SELECT repository_id
+                                    FROM attempts
+                                   WHERE id {IN $1})}";
+    tx.query(sql).bind(outliving).execute().await?;
     Ok(())
 }
 
@@ -438,65 +336,35 @@ async fn assign_to_worker(
     worker: &str,
     lease: Duration,
 ) -> Result<Vec<Attempt>> {
-    let sql = tx.engine().sql(
-        r"/* attempts::claim, sqlite */
-          UPDATE attempts
-             SET state = 'running',
-                 worker = $2,
-                 progress = NULL,
-                 lease_until = (SELECT now FROM clock) + $3,
-                 started_at = (SELECT now FROM clock),
-                 epoch = COALESCE((SELECT p.repair_epoch
-                                     FROM repositories p
-                                    WHERE p.id = attempts.repository_id),
-                                  (SELECT t.repair_epoch
-                                     FROM tombstones t
-                                    WHERE t.repository_id = attempts.repository_id),
-                                  epoch + 1)
-           WHERE id IN (SELECT value FROM json_each($1))
-             AND state || '' = 'queued'
-             AND (repository_id IS NULL
-                  OR EXISTS (SELECT 1
-                               FROM repositories p
-                              WHERE p.id = attempts.repository_id
-                                AND (p.removed_at IS NULL
-                                     OR attempts.id IN (SELECT value FROM json_each($4))))
-                  OR (id IN (SELECT value FROM json_each($4))
-                      AND EXISTS (SELECT 1
-                                    FROM tombstones t
-                                   WHERE t.repository_id = attempts.repository_id)))
-          RETURNING id, finding_id, goal, subject, repair, number, state, priority_class, priority,
-                    plan, epoch, worker, lease_until, queued_at, started_at, progress",
-        // Forces a lookup by ID: the index of queued attempts also contains every dead entry since
-        // the last vacuum.
-        r"/* attempts::claim, postgres */
-          UPDATE attempts
-             SET state = 'running',
-                 worker = $2,
-                 progress = NULL,
-                 lease_until = (SELECT now FROM clock) + $3,
-                 started_at = (SELECT now FROM clock),
-                 epoch = COALESCE((SELECT p.repair_epoch
-                                     FROM repositories p
-                                    WHERE p.id = attempts.repository_id),
-                                  (SELECT t.repair_epoch
-                                     FROM tombstones t
-                                    WHERE t.repository_id = attempts.repository_id),
-                                  epoch + 1)
-           WHERE id = ANY($1)
-             AND state || '' = 'queued'
-             AND (repository_id IS NULL
-                  OR EXISTS (SELECT 1
-                               FROM repositories p
-                              WHERE p.id = attempts.repository_id
-                                AND (p.removed_at IS NULL OR attempts.id = ANY($4)))
-                  OR (id = ANY($4)
-                      AND EXISTS (SELECT 1
-                                    FROM tombstones t
-                                   WHERE t.repository_id = attempts.repository_id)))
-          RETURNING id, finding_id, goal, subject, repair, number, state, priority_class, priority,
-                    plan, epoch, worker, lease_until, queued_at, started_at, progress",
-    );
+    // Forces a lookup by ID: the index of queued attempts also contains every dead entry since
+    // the last vacuum.
+    let sql = r"/* attempts::claim */
+        UPDATE attempts
+           SET state = 'running',
+               worker = $2,
+               progress = NULL,
+               lease_until = (SELECT now FROM clock) + $3,
+               started_at = (SELECT now FROM clock),
+               epoch = COALESCE((SELECT p.repair_epoch
+                                   FROM repositories p
+                                  WHERE p.id = attempts.repository_id),
+                                (SELECT t.repair_epoch
+                                   FROM tombstones t
+                                  WHERE t.repository_id = attempts.repository_id),
+                                epoch + 1)
+         WHERE id {IN $1}
+           AND state || '' = 'queued'
+           AND (repository_id IS NULL
+                OR EXISTS (SELECT 1
+                             FROM repositories p
+                            WHERE p.id = attempts.repository_id
+                              AND (p.removed_at IS NULL OR attempts.id {IN $4}))
+                OR (id {IN $4}
+                    AND EXISTS (SELECT 1
+                                  FROM tombstones t
+                                 WHERE t.repository_id = attempts.repository_id)))
+        RETURNING id, finding_id, goal, subject, repair, number, state, priority_class, priority,
+                  plan, epoch, worker, lease_until, queued_at, started_at, progress";
     tx.query(sql)
         .bind(selected)
         .bind(worker)
@@ -504,7 +372,6 @@ async fn assign_to_worker(
         .bind(outliving)
         .fetch_all()
         .await
-        .sql_context("claiming attempts")
 }
 
 /// Renews the lease and records progress. Returns `false` if the worker no longer owns the attempt.
@@ -531,27 +398,13 @@ pub async fn renew(
         .bind(Millis::from(lease))
         .bind(progress)
         .execute()
-        .await
-        .sql_context("renewing an attempt's lease")?;
+        .await?;
     Ok(renewed == 1)
 }
 
 /// Returns whether the attempt is running under `epoch` with an unexpired lease.
 pub async fn is_lease_valid(db: &Database, id: AttemptId, epoch: i64) -> Result<bool> {
-    db.read(
-        r"/* attempts::is_lease_valid */
-          SELECT EXISTS (SELECT 1
-                           FROM attempts
-                          WHERE id = $1
-                            AND epoch = $2
-                            AND state = 'running'
-                            AND lease_until >= (SELECT now FROM clock))",
-    )
-    .bind(id)
-    .bind(epoch)
-    .scalar()
-    .await
-    .sql_context("checking an attempt's lease")
+    db.read(IS_LEASE_VALID).bind(id).bind(epoch).scalar().await
 }
 
 /// Requeues a running attempt under the same attempt number and releases its write lock.
@@ -579,8 +432,7 @@ async fn try_requeue(db: &Database, id: AttemptId, epoch: i64) -> Result<bool> {
         .bind(id)
         .bind(epoch)
         .execute()
-        .await
-        .sql_context("requeueing an attempt")?;
+        .await?;
     if requeued != 1 {
         return Ok(false);
     }
@@ -612,13 +464,13 @@ async fn try_cancel_and_postpone(
     let (attempts, mut affected): (Vec<i64>, Vec<i64>) =
         lock_by_findings(&mut tx, ids).await?.into_iter().unzip();
 
-    let now = now(&mut tx).await?;
+    let now = tx.now().await?;
     let until = now + wait;
     let paused = paused_by(actor, until);
     let ending = cancelled_by(actor, FindingTransition::waiting(paused.clone(), wait));
     archive(&mut tx, &Ids(attempts), &ending, now).await?;
     affected.extend(postpone_findings(&mut tx, ids, &paused, until, &affected).await?);
-    audit_and_commit(tx, actor, "backlog.cancel", &affected).await
+    audit_and_commit(tx, actor, AuditAction::BacklogCancel, &affected).await
 }
 
 fn paused_by(actor: ActionContext<'_>, until: Timestamp) -> Deferral {
@@ -636,19 +488,13 @@ fn cancelled_by(actor: ActionContext<'_>, transition: FindingTransition) -> Endi
 
 /// Locks the live attempts of these findings and returns `(attempt ID, finding ID)` pairs.
 async fn lock_by_findings(tx: &mut Tx, ids: &Ids) -> Result<Vec<(i64, i64)>> {
-    let sql = tx.engine().sql(
-        r"/* attempts::lock_by_findings, sqlite */
-          SELECT id, finding_id
-            FROM attempts
-           WHERE finding_id IN (SELECT value FROM json_each($1))",
-        r"/* attempts::lock_by_findings, postgres */
-          SELECT id, finding_id
-            FROM attempts
-           WHERE finding_id = ANY($1)
-           ORDER BY id
-             FOR UPDATE",
-    );
-    tx.query(sql).bind(ids).fetch_all().await.sql_context("locking the attempts of findings")
+    let sql = r"/* attempts::lock_by_findings */
+        SELECT id, finding_id
+          FROM attempts
+         WHERE finding_id {IN $1}
+         {postgres: ORDER BY id}
+          {FOR UPDATE}";
+    tx.query(sql).bind(ids).fetch_all().await
 }
 
 /// Defers the ready or waiting findings in `ids`, except `excluded`. Returns the IDs changed.
@@ -659,30 +505,17 @@ async fn postpone_findings(
     until: Timestamp,
     excluded: &[i64],
 ) -> Result<Vec<i64>> {
-    let sql = tx.engine().sql(
-        r"/* attempts::defer_findings, sqlite */
-          UPDATE findings
-             SET state = 'waiting',
-                 deferral = $2,
-                 next_at = $3
-           WHERE id IN (SELECT value FROM json_each($1))
-             AND id NOT IN (SELECT value FROM json_each($4))
-             AND state IN ('ready', 'waiting')
-             AND repair IS NOT NULL
-             AND repaired_at IS NULL
-          RETURNING id",
-        r"/* attempts::defer_findings, postgres */
-          UPDATE findings
-             SET state = 'waiting',
-                 deferral = $2,
-                 next_at = $3
-           WHERE id = ANY($1)
-             AND id <> ALL($4)
-             AND state IN ('ready', 'waiting')
-             AND repair IS NOT NULL
-             AND repaired_at IS NULL
-          RETURNING id",
-    );
+    let sql = r"/* attempts::defer_findings */
+        UPDATE findings
+           SET state = 'waiting',
+               deferral = $2,
+               next_at = $3
+         WHERE id {IN $1}
+           AND id {NOT IN $4}
+           AND state IN ('ready', 'waiting')
+           AND repair IS NOT NULL
+           AND repaired_at IS NULL
+        RETURNING id";
     tx.query(sql)
         .bind(ids)
         .bind(Json(paused))
@@ -690,45 +523,4 @@ async fn postpone_findings(
         .bind(Ids(excluded.to_vec()))
         .scalars()
         .await
-        .sql_context("postponing findings")
-}
-
-/// Cancels one live attempt and postpones its finding for `wait`. Returns `false` if the attempt
-/// had already ended.
-pub async fn cancel_one(
-    db: &Database,
-    id: AttemptId,
-    wait: Duration,
-    actor: ActionContext<'_>,
-) -> Result<bool> {
-    retry_conflicts(|| try_cancel_one(db, id, wait, actor)).await
-}
-
-async fn try_cancel_one(
-    db: &Database,
-    id: AttemptId,
-    wait: Duration,
-    actor: ActionContext<'_>,
-) -> Result<bool> {
-    let mut tx = Tx::begin(db).await?;
-    let sql = tx.engine().sql(
-        r"/* attempts::lock_one, sqlite */
-          SELECT finding_id
-            FROM attempts
-           WHERE id = $1",
-        r"/* attempts::lock_one, postgres */
-          SELECT finding_id
-            FROM attempts
-           WHERE id = $1
-             FOR UPDATE",
-    );
-    let finding: Option<i64> =
-        tx.query(sql).bind(id).optional_scalar().await.sql_context("cancelling an attempt")?;
-    let Some(finding) = finding else { return Ok(false) };
-
-    let now = now(&mut tx).await?;
-    let transition = FindingTransition::waiting(paused_by(actor, now + wait), wait);
-    archive(&mut tx, &Ids::of(&[id]), &cancelled_by(actor, transition), now).await?;
-    let audited = audit_and_commit(tx, actor, "attempt.cancel", &[finding]).await?;
-    Ok(audited > 0)
 }

@@ -14,9 +14,9 @@ use trued_model::finding::{Deferral, Finding};
 use trued_model::id::{FindingId, RepositoryId};
 use trued_model::{Millis, Timestamp};
 
-use crate::engine::transaction::{Tx, retry_conflicts};
-use crate::query::Query;
-use crate::{Database, DatabaseError, Result, SqlContext};
+use crate::engine::query::Query;
+use crate::engine::transaction::{Transactional, Tx, retry_conflicts};
+use crate::{Database, DatabaseError, Result};
 
 /// The period of the rolling budget.
 const WINDOW: Duration = Duration::from_hours(24);
@@ -121,18 +121,12 @@ async fn lock_balance(tx: &mut Tx, budget: &GoalBudget) -> Result<Balance> {
 
 /// Takes the goal's row lock, which orders charges, merges and changes of the goal.
 async fn lock_goal(tx: &mut Tx, goal: &str) -> Result<()> {
-    let sql = tx.engine().sql(
-        r"/* budgets::lock_goal, sqlite */
-          SELECT goal
-            FROM goal_states
-           WHERE goal = $1",
-        r"/* budgets::lock_goal, postgres */
-          SELECT goal
-            FROM goal_states
-           WHERE goal = $1
-             FOR UPDATE",
-    );
-    tx.query(sql).bind(goal).optional_scalar::<String>().await.sql_context("locking a goal")?;
+    let sql = r"/* budgets::lock_goal */
+        SELECT goal
+          FROM goal_states
+         WHERE goal = $1
+          {FOR UPDATE}";
+    tx.query(sql).bind(goal).optional_scalar::<String>().await?;
     Ok(())
 }
 
@@ -144,7 +138,6 @@ async fn is_charged(tx: &mut Tx, finding: FindingId) -> Result<bool> {
     .bind(finding)
     .scalar()
     .await
-    .sql_context("checking whether a finding was charged")
 }
 
 async fn record(
@@ -171,23 +164,17 @@ async fn record(
     .bind(plan.factor_change.map(|change| i64::from(change.from)))
     .bind(confirmed)
     .execute()
-    .await
-    .sql_context("recording a destructive action")?;
+    .await?;
     Ok(())
 }
 
+pub(crate) const STORE_ALLOWANCE: &str = r"/* budgets::store_allowance */
+    UPDATE goal_states
+       SET budget_allowance = $2
+     WHERE goal = $1";
+
 pub(crate) async fn store_allowance(tx: &mut Tx, goal: &str, allowance: Option<i64>) -> Result<()> {
-    tx.query(
-        r"/* budgets::store_allowance */
-          UPDATE goal_states
-             SET budget_allowance = $2
-           WHERE goal = $1",
-    )
-    .bind(goal)
-    .bind(allowance)
-    .execute()
-    .await
-    .sql_context("storing a goal's allowance")?;
+    tx.query(STORE_ALLOWANCE).bind(goal).bind(allowance).execute().await?;
     Ok(())
 }
 
@@ -240,7 +227,6 @@ pub async fn defer_if_exhausted(db: &Database, budget: &GoalBudget) -> Result<u6
     .bind(BATCH_SIZE)
     .execute()
     .await
-    .sql_context("deferring findings that are over budget")
 }
 
 async fn balance(db: &Database, budget: &GoalBudget) -> Result<Balance> {
@@ -254,8 +240,7 @@ async fn fetch_balance(query: Query<'_>, budget: &GoalBudget) -> Result<Balance>
         .bind(&budget.digest)
         .bind(budget.revision)
         .fetch_optional()
-        .await
-        .sql_context("reading a goal's budget")?;
+        .await?;
     Ok(balance.unwrap_or_default())
 }
 
@@ -293,8 +278,7 @@ pub async fn waiting(db: &Database, budget: &GoalBudget) -> Result<u64> {
         .bind(balance.allowance.is_some())
         .bind(budget.sets_factors)
         .scalar()
-        .await
-        .sql_context("counting findings that are over budget")?;
+        .await?;
     Ok(count.unsigned_abs())
 }
 
@@ -302,11 +286,11 @@ pub async fn waiting(db: &Database, budget: &GoalBudget) -> Result<u64> {
 ///
 /// # Errors
 /// Returns [`DatabaseError::Rejected`] if the findings are not those of this version of the goal.
-pub async fn approve(db: &Database, budget: &GoalBudget, subjects: u64) -> Result<()> {
+pub async fn approve(db: &dyn Transactional, budget: &GoalBudget, subjects: u64) -> Result<()> {
     retry_conflicts(|| try_approve(db, budget, subjects)).await
 }
 
-async fn try_approve(db: &Database, budget: &GoalBudget, subjects: u64) -> Result<()> {
+async fn try_approve(db: &dyn Transactional, budget: &GoalBudget, subjects: u64) -> Result<()> {
     let mut tx = Tx::begin(db).await?;
     if !lock_balance(&mut tx, budget).await?.is_current {
         return Err(DatabaseError::Rejected(format!(
@@ -336,8 +320,7 @@ pub(crate) async fn grant(tx: &mut Tx, goal: &str, subjects: u64) -> Result<()> 
     .bind(goal)
     .bind(BATCH_SIZE)
     .execute()
-    .await
-    .sql_context("waking findings that were over budget")?;
+    .await?;
     Ok(())
 }
 
@@ -386,5 +369,4 @@ pub async fn actions(
     .bind(limit)
     .fetch_all()
     .await
-    .sql_context("reading destructive actions")
 }

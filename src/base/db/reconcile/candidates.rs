@@ -6,15 +6,16 @@
 //! the current background scan batch and any repositories that the scan found but the view missed.
 //! Neither kind is marked single-fault, so every goal examines them.
 
+use crate::engine::Pools;
 use crate::engine::transaction::{Tx, retry_conflicts};
-use crate::{Database, Engine, Pools, Result, SqlContext};
+use crate::error::SqlContext;
+use crate::{Database, Engine, Result};
 
 pub mod background_scan;
 pub mod populations;
 
 /// Number of changed rows that justifies updating statistics.
 const ANALYZE_THRESHOLD: u64 = 1_000;
-const CONTEXT: &str = "refreshing candidates";
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct RefreshSummary {
@@ -61,8 +62,7 @@ async fn try_refresh(db: &Database) -> Result<RefreshSummary> {
                      replica_count = NULL",
         )
         .execute()
-        .await
-        .sql_context(CONTEXT)?;
+        .await?;
     tx.commit().await?;
     Ok(RefreshSummary { added: added + batch_added, removed })
 }
@@ -98,8 +98,7 @@ async fn sync_in_two_passes(tx: &mut Tx) -> Result<RefreshSummary> {
                WHERE NOT candidates.drift",
         )
         .execute()
-        .await
-        .sql_context(CONTEXT)?;
+        .await?;
 
     // A repository that the view missed (`drift`) stays while it has an open finding.
     let removed = tx
@@ -122,8 +121,7 @@ async fn sync_in_two_passes(tx: &mut Tx) -> Result<RefreshSummary> {
                          FROM live_candidates)",
         )
         .execute()
-        .await
-        .sql_context(CONTEXT)?;
+        .await?;
     Ok(RefreshSummary { added, removed })
 }
 
@@ -140,7 +138,7 @@ async fn sync_in_one_pass(tx: &mut Tx) -> Result<RefreshSummary> {
                  set_config('enable_hashagg', 'off', true),
                  set_config('enable_hashjoin', 'off', true)",
     ] {
-        tx.query(sql).execute().await.sql_context(CONTEXT)?;
+        tx.query(sql).execute().await?;
     }
 
     let sql = r"/* candidates::sync_in_one_pass, postgres */
@@ -196,7 +194,7 @@ async fn sync_in_one_pass(tx: &mut Tx) -> Result<RefreshSummary> {
         )
         SELECT (SELECT count(*) FROM added) + (SELECT count(*) FROM changed),
                (SELECT count(*) FROM removed)";
-    let (added, removed): (i64, i64) = tx.query(sql).fetch_one().await.sql_context(CONTEXT)?;
+    let (added, removed): (i64, i64) = tx.query(sql).fetch_one().await?;
     Ok(RefreshSummary { added: added.unsigned_abs(), removed: removed.unsigned_abs() })
 }
 

@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use trued_model::Timestamp;
 use trued_model::goal::GoalEvent;
 
-use crate::{Database, Result, SqlContext};
+use crate::{Database, Result};
 
 /// Statements that return whether their event occurred after `$1`.
 const PROBES: [(GoalEvent, &str); 10] = [
@@ -136,7 +136,6 @@ const PROBES: [(GoalEvent, &str); 10] = [
 /// requests, which the API raises directly, and [`GoalEvent::RepairFinished`]; see
 /// [`goals_with_repairs`].
 pub async fn events_since(db: &Database, since: Timestamp) -> Result<BTreeSet<GoalEvent>> {
-    let context = "probing for events";
     // A time in the future predates a backward clock step, and would be reported until then.
     let recorded: Vec<String> = db
         .read(
@@ -149,12 +148,11 @@ pub async fn events_since(db: &Database, since: Timestamp) -> Result<BTreeSet<Go
         )
         .bind(since)
         .scalars()
-        .await
-        .sql_context(context)?;
+        .await?;
 
     let mut events: BTreeSet<_> = recorded.iter().filter_map(|name| name.parse().ok()).collect();
     for (event, sql) in PROBES {
-        let occurred: bool = db.read(sql).bind(since).scalar().await.sql_context(context)?;
+        let occurred: bool = db.read(sql).bind(since).scalar().await?;
         if occurred {
             events.insert(event);
         }
@@ -177,7 +175,6 @@ pub async fn goals_with_repairs(db: &Database) -> Result<Vec<String>> {
     )
     .scalars()
     .await
-    .sql_context("probing for repaired findings")
 }
 
 /// Returns the goals that have a finding for a repository on which another goal's attempt succeeded
@@ -201,5 +198,4 @@ pub async fn goals_affected_by_repairs(db: &Database, since: Timestamp) -> Resul
     .bind(since)
     .scalars()
     .await
-    .sql_context("probing for findings of repaired repositories")
 }

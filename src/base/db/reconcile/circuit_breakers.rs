@@ -5,14 +5,15 @@
 
 use sqlx::types::Json;
 use trued_model::Timestamp;
+use trued_model::audit::AuditAction;
 use trued_model::circuit_breaker::{self, BreakerObservation, CircuitBreaker};
 use trued_model::finding::Deferral;
 use trued_model::id::FindingId;
 
-use crate::audit::{AuditEvent, PendingAuditEntry};
+use crate::access::audit::AuditEvent;
 use crate::engine::transaction::{Tx, retry_conflicts};
 use crate::engine::values::Ids;
-use crate::{Database, Result, SqlContext};
+use crate::{Database, Result, webhook_events};
 
 /// A row of `circuit_breakers`.
 #[derive(sqlx_macros::FromRow)]
@@ -45,21 +46,16 @@ pub async fn all(db: &Database) -> Result<Vec<CircuitBreaker>> {
                ORDER BY name",
         )
         .fetch_all()
-        .await
-        .sql_context("reading circuit breakers")?;
+        .await?;
     Ok(rows.into_iter().map(CircuitBreaker::from).collect())
 }
 
+pub(crate) const COUNTER_VALUE: &str = r"/* circuit_breakers::counter_value */
+    SELECT COALESCE((SELECT value FROM counters WHERE name = $1), 0)";
+
 /// Returns the value of a counter, or 0 if it does not exist.
 pub async fn counter_value(db: &Database, counter: &str) -> Result<i64> {
-    db.read(
-        r"/* circuit_breakers::counter_value */
-          SELECT COALESCE((SELECT value FROM counters WHERE name = $1), 0)",
-    )
-    .bind(counter)
-    .scalar()
-    .await
-    .sql_context("reading a counter")
+    db.read(COUNTER_VALUE).bind(counter).scalar().await
 }
 
 /// Applies an observation to each named breaker and stores the resulting state.
@@ -81,19 +77,12 @@ pub(crate) async fn apply_observation(
     name: &str,
     observation: &BreakerObservation,
 ) -> Result<Option<CircuitBreaker>> {
-    let sql = tx.engine().sql(
-        r"/* circuit_breakers::find, sqlite */
-          SELECT name, since, reason, clear_count, clear_since, approved_at, tripped
-            FROM circuit_breakers
-           WHERE name = $1",
-        r"/* circuit_breakers::find, postgres */
-          SELECT name, since, reason, clear_count, clear_since, approved_at, tripped
-            FROM circuit_breakers
-           WHERE name = $1
-             FOR UPDATE",
-    );
-    let row: Option<BreakerRow> =
-        tx.query(sql).bind(name).fetch_optional().await.sql_context("reading a circuit breaker")?;
+    let sql = r"/* circuit_breakers::find */
+        SELECT name, since, reason, clear_count, clear_since, approved_at, tripped
+          FROM circuit_breakers
+         WHERE name = $1
+          {FOR UPDATE}";
+    let row: Option<BreakerRow> = tx.query(sql).bind(name).fetch_optional().await?;
 
     let before = row.map(CircuitBreaker::from);
     let after = circuit_breaker::next_state(name, before.clone(), observation);
@@ -103,10 +92,29 @@ pub(crate) async fn apply_observation(
         write(tx, breaker).await?;
         let was_tripped = before.is_some_and(|before| before.tripped);
         if breaker.tripped != was_tripped {
-            PendingAuditEntry::for_breaker(breaker).insert(tx).await?;
+            audit_event(breaker).insert(tx).await?;
+            let cause = breaker.tripped.then_some(breaker.reason.as_str());
+            webhook_events::fleet::add_breaker(tx, name, cause).await?;
         }
     }
     Ok(after)
+}
+
+/// Describes an automatic trip or reset. The breaker's row is deleted soon after a reset, so only
+/// the audit log explains why repairs stopped.
+fn audit_event(breaker: &CircuitBreaker) -> AuditEvent<'_> {
+    let (action, reason) = if breaker.tripped {
+        (AuditAction::BreakerHold, breaker.reason.as_str())
+    } else {
+        (AuditAction::BreakerClear, "its cause has cleared")
+    };
+    AuditEvent {
+        actor: "trued",
+        action,
+        subject: &breaker.name,
+        reason: Some(reason),
+        detail: serde_json::json!({ "since": breaker.since }),
+    }
 }
 
 async fn write(tx: &mut Tx, breaker: &CircuitBreaker) -> Result<()> {
@@ -131,8 +139,7 @@ async fn write(tx: &mut Tx, breaker: &CircuitBreaker) -> Result<()> {
     .bind(breaker.approved_at)
     .bind(breaker.tripped)
     .execute()
-    .await
-    .sql_context("writing a circuit breaker")?;
+    .await?;
     Ok(())
 }
 
@@ -153,7 +160,6 @@ async fn try_approve(
     actor: &str,
     reason: &str,
 ) -> Result<Vec<String>> {
-    let context = "approving a circuit breaker";
     let mut tx = Tx::begin(db).await?;
     let mut approved = Vec::new();
     for name in names.iter().filter(|name| *name != circuit_breaker::REBUILT) {
@@ -167,22 +173,43 @@ async fn try_approve(
             )
             .bind(name)
             .fetch_optional()
-            .await
-            .sql_context(context)?;
+            .await?;
         let Some((since, cause)) = row else { continue };
 
         let event = AuditEvent {
             actor,
-            action: "breaker.approve",
+            action: AuditAction::BreakerApprove,
             subject: name,
             reason: Some(reason),
             detail: serde_json::json!({ "since": since, "saw": cause }),
         };
-        PendingAuditEntry::from(&event).insert(&mut tx).await?;
+        event.insert(&mut tx).await?;
+        webhook_events::fleet::add_breaker(&mut tx, name, None).await?;
         approved.push(name.clone());
     }
     tx.commit().await?;
     Ok(approved)
+}
+
+/// Deletes the breakers of a goal that was removed.
+pub(crate) async fn delete_for_goal(tx: &mut Tx, goal: &str) -> Result<()> {
+    let deleted: Vec<BreakerRow> = tx
+        .query(
+            r"/* circuit_breakers::delete_for_goal */
+              DELETE FROM circuit_breakers
+               WHERE name IN ($1, $2)
+              RETURNING name, since, reason, clear_count, clear_since, approved_at, tripped",
+        )
+        .bind(circuit_breaker::name_for_goal(goal))
+        .bind(circuit_breaker::name_for_removals(goal))
+        .fetch_all()
+        .await?;
+    for row in deleted.into_iter().filter(|row| row.tripped) {
+        let reset = CircuitBreaker { tripped: false, ..CircuitBreaker::from(row) };
+        AuditEvent { reason: Some("goal file removed"), ..audit_event(&reset) }.insert(tx).await?;
+        webhook_events::fleet::add_breaker(tx, &reset.name, None).await?;
+    }
+    Ok(())
 }
 
 /// Holds ready findings if the breaker is still tripped. Returns their number.
@@ -196,36 +223,17 @@ pub async fn hold(db: &Database, name: &str, findings: &[FindingId]) -> Result<u
 
 async fn try_hold(db: &Database, name: &str, ids: &Ids) -> Result<u64> {
     let mut tx = Tx::begin(db).await?;
-    let sql = tx.engine().sql(
-        r"/* circuit_breakers::hold, sqlite */
-          UPDATE findings
-             SET state = 'held',
-                 held_by = $2,
-                 deferral = $3
-           WHERE id IN (SELECT value FROM json_each($1))
-             AND state = 'ready'
-             AND EXISTS (SELECT 1
-                           FROM circuit_breakers b
-                          WHERE b.name = $2 AND b.tripped)",
-        r"/* circuit_breakers::hold, postgres */
-          UPDATE findings
-             SET state = 'held',
-                 held_by = $2,
-                 deferral = $3
-           WHERE id = ANY($1)
-             AND state = 'ready'
-             AND EXISTS (SELECT 1
-                           FROM circuit_breakers b
-                          WHERE b.name = $2 AND b.tripped)",
-    );
-    let held = tx
-        .query(sql)
-        .bind(ids)
-        .bind(name)
-        .bind(Json(deferral_for(name)))
-        .execute()
-        .await
-        .sql_context("holding findings")?;
+    let sql = r"/* circuit_breakers::hold */
+        UPDATE findings
+           SET state = 'held',
+               held_by = $2,
+               deferral = $3
+         WHERE id {IN $1}
+           AND state = 'ready'
+           AND EXISTS (SELECT 1
+                         FROM circuit_breakers b
+                        WHERE b.name = $2 AND b.tripped)";
+    let held = tx.query(sql).bind(ids).bind(name).bind(Json(deferral_for(name))).execute().await?;
     tx.commit().await?;
     Ok(held)
 }
@@ -248,8 +256,7 @@ pub async fn release(db: &Database, limit: i64) -> Result<u64> {
             )
             .bind(&breaker.name)
             .scalar()
-            .await
-            .sql_context("checking for findings to release")?;
+            .await?;
         if !holds_findings && !breaker.is_reset() {
             continue;
         }
@@ -259,33 +266,19 @@ pub async fn release(db: &Database, limit: i64) -> Result<u64> {
 }
 
 async fn try_release(db: &Database, breaker: &CircuitBreaker, limit: i64) -> Result<u64> {
-    let context = "releasing findings held by a circuit breaker";
     let mut tx = Tx::begin(db).await?;
-    let sql = tx.engine().sql(
-        r"/* circuit_breakers::release, sqlite */
-          UPDATE findings
-             SET state = 'waiting',
-                 held_by = NULL,
-                 deferral = NULL
-           WHERE id IN (SELECT id
-                          FROM findings
-                         WHERE state = 'held' AND held_by = $1
-                         ORDER BY id
-                         LIMIT $2)",
-        r"/* circuit_breakers::release, postgres */
-          UPDATE findings
-             SET state = 'waiting',
-                 held_by = NULL,
-                 deferral = NULL
-           WHERE id = ANY (ARRAY(SELECT id
-                                   FROM findings
-                                  WHERE state = 'held' AND held_by = $1
-                                  ORDER BY id
-                                  LIMIT $2
-                                    FOR UPDATE))",
-    );
-    let released =
-        tx.query(sql).bind(&breaker.name).bind(limit).execute().await.sql_context(context)?;
+    let sql = r"/* circuit_breakers::release */
+        UPDATE findings
+           SET state = 'waiting',
+               held_by = NULL,
+               deferral = NULL
+         WHERE id {IN (SELECT id
+                         FROM findings
+                        WHERE state = 'held' AND held_by = $1
+                        ORDER BY id
+                        LIMIT $2
+                         {FOR UPDATE})}";
+    let released = tx.query(sql).bind(&breaker.name).bind(limit).execute().await?;
 
     // The row is deleted last, because `release` finds held findings only through it.
     if released == 0 && breaker.is_reset() {
@@ -298,8 +291,7 @@ async fn try_release(db: &Database, breaker: &CircuitBreaker, limit: i64) -> Res
         )
         .bind(&breaker.name)
         .execute()
-        .await
-        .sql_context(context)?;
+        .await?;
     }
     tx.commit().await?;
     Ok(released)
@@ -323,7 +315,6 @@ pub async fn last_evaluated_at(db: &Database, name: &str) -> Result<Option<Times
     .bind(name)
     .optional_scalar()
     .await
-    .sql_context("reading the last evaluation time of held findings")
 }
 
 /// Counts held findings per breaker using an index, ordered by breaker name.
@@ -338,5 +329,4 @@ pub async fn held_counts(db: &Database) -> Result<Vec<(String, i64)>> {
     )
     .fetch_all()
     .await
-    .sql_context("counting findings held by circuit breakers")
 }

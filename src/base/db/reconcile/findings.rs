@@ -11,13 +11,15 @@
 use sqlx::types::Json;
 use trued_model::Timestamp;
 use trued_model::attempt::FactorChange;
+use trued_model::audit::AuditAction;
 use trued_model::finding::{Deferral, Finding, PriorityClass};
 use trued_model::id::{FindingId, RepositoryId};
 
-use crate::audit::{AuditEvent, PendingAuditEntry};
+use crate::access::audit::AuditEvent;
 use crate::engine::transaction::{Tx, retry_conflicts};
 use crate::engine::values::{Ids, Strings};
-use crate::{Database, Result, SqlContext};
+use crate::webhook_events::fleet::{FindingChange, add_findings};
+use crate::{Database, Result};
 
 pub use merge::{FLOOD_THRESHOLD, FindingMerge, MergeParams, MergeSummary};
 
@@ -42,8 +44,7 @@ pub async fn promote_due(db: &Database, limit: i64) -> Result<u64> {
                WHERE first.next_at <= (SELECT now FROM clock)",
         )
         .optional_scalar()
-        .await
-        .sql_context("checking for due findings")?;
+        .await?;
     if due.is_none() {
         return Ok(0);
     }
@@ -54,33 +55,19 @@ async fn try_promote(db: &Database, limit: i64) -> Result<u64> {
     // If a crash loses this commit, the findings are still due and are promoted again.
     let mut tx = Tx::begin_non_durable(db).await?;
     let last_replicas = promote_last_replicas(&mut tx, limit).await?;
-    let sql = tx.engine().sql(
-        r"/* findings::promote_due, sqlite */
-          UPDATE findings
-             SET state = 'ready', deferral = NULL
-           WHERE id IN (SELECT id
-                          FROM findings
-                         WHERE state = 'waiting'
-                           AND repair IS NOT NULL
-                           AND repaired_at IS NULL
-                           AND next_at <= (SELECT now FROM clock)
-                         ORDER BY next_at
-                         LIMIT $1)",
-        r"/* findings::promote_due, postgres */
-          UPDATE findings
-             SET state = 'ready', deferral = NULL
-           WHERE id = ANY (ARRAY(SELECT id
-                                   FROM findings
-                                  WHERE state = 'waiting'
-                                    AND repair IS NOT NULL
-                                    AND repaired_at IS NULL
-                                    AND next_at <= (SELECT now FROM clock)
-                                  ORDER BY next_at
-                                  LIMIT $1
-                                    FOR UPDATE SKIP LOCKED))",
-    );
-    let promoted =
-        tx.query(sql).bind(limit).execute().await.sql_context("promoting due findings")?;
+    let sql = r"/* findings::promote_due */
+        UPDATE findings
+           SET state = 'ready', deferral = NULL
+         WHERE id {IN (SELECT id
+                         FROM findings
+                        WHERE state = 'waiting'
+                          AND repair IS NOT NULL
+                          AND repaired_at IS NULL
+                          AND next_at <= (SELECT now FROM clock)
+                        ORDER BY next_at
+                        LIMIT $1
+                         {FOR UPDATE SKIP LOCKED})}";
+    let promoted = tx.query(sql).bind(limit).execute().await?;
     tx.commit().await?;
     Ok(last_replicas + promoted)
 }
@@ -88,34 +75,20 @@ async fn try_promote(db: &Database, limit: i64) -> Result<u64> {
 /// Promotes last-replica findings separately, so that other due findings never delay them.
 async fn promote_last_replicas(tx: &mut Tx, limit: i64) -> Result<u64> {
     // Class -1 is `PriorityClass::LastReplica`. The literal matches the index `findings_due_last`.
-    let sql = tx.engine().sql(
-        r"/* findings::promote_last_replicas, sqlite */
-          UPDATE findings
-             SET state = 'ready', deferral = NULL
-           WHERE id IN (SELECT id
-                          FROM findings
-                         WHERE state = 'waiting'
-                           AND repair IS NOT NULL
-                           AND repaired_at IS NULL
-                           AND priority_class = -1
-                           AND next_at <= (SELECT now FROM clock)
-                         ORDER BY next_at
-                         LIMIT $1)",
-        r"/* findings::promote_last_replicas, postgres */
-          UPDATE findings
-             SET state = 'ready', deferral = NULL
-           WHERE id = ANY (ARRAY(SELECT id
-                                   FROM findings
-                                  WHERE state = 'waiting'
-                                    AND repair IS NOT NULL
-                                    AND repaired_at IS NULL
-                                    AND priority_class = -1
-                                    AND next_at <= (SELECT now FROM clock)
-                                  ORDER BY next_at
-                                  LIMIT $1
-                                    FOR UPDATE SKIP LOCKED))",
-    );
-    tx.query(sql).bind(limit).execute().await.sql_context("promoting due last-replica findings")
+    let sql = r"/* findings::promote_last_replicas */
+        UPDATE findings
+           SET state = 'ready', deferral = NULL
+         WHERE id {IN (SELECT id
+                         FROM findings
+                        WHERE state = 'waiting'
+                          AND repair IS NOT NULL
+                          AND repaired_at IS NULL
+                          AND priority_class = -1
+                          AND next_at <= (SELECT now FROM clock)
+                        ORDER BY next_at
+                        LIMIT $1
+                         {FOR UPDATE SKIP LOCKED})}";
+    tx.query(sql).bind(limit).execute().await
 }
 
 /// Returns each `(priority class, repair)` pair that has ready findings, ordered by class ID and
@@ -174,44 +147,7 @@ pub async fn ready_classes(db: &Database) -> Result<Vec<(PriorityClass, String)>
           SELECT priority_class, repair
             FROM firsts",
     );
-    db.read(sql).fetch_all().await.sql_context("listing priority classes with ready findings")
-}
-
-/// Returns the union of the `by_priority` most urgent and the `oldest` oldest ready findings of one
-/// priority class, across repairs. Only for tests, because it sorts the whole class.
-#[cfg(any(test, feature = "test-util"))]
-pub async fn class_head(
-    db: &Database,
-    class: PriorityClass,
-    by_priority: i64,
-    oldest: i64,
-) -> Result<Vec<Finding>> {
-    db.read(
-        r"/* findings::class_head */
-          SELECT id, goal, subject, repair, priority_class, priority, reason, hints, evidence,
-                 opened_at, opened_evaluation, state, deferral, tries, ineffective, next_at
-            FROM findings
-           WHERE id IN (SELECT id
-                          FROM (SELECT id
-                                  FROM findings
-                                 WHERE state = 'ready' AND priority_class = $1
-                                 ORDER BY priority DESC, id
-                                 LIMIT $2) AS urgent
-                         UNION
-                        SELECT id
-                          FROM (SELECT id
-                                  FROM findings
-                                 WHERE state = 'ready' AND priority_class = $1
-                                 ORDER BY id
-                                 LIMIT $3) AS old)
-           ORDER BY priority DESC, id",
-    )
-    .bind(class)
-    .bind(by_priority)
-    .bind(oldest)
-    .fetch_all()
-    .await
-    .sql_context("reading the head of a priority class")
+    db.read(sql).fetch_all().await
 }
 
 /// JSON form of a `(priority class, repair)` pair.
@@ -287,13 +223,7 @@ pub async fn class_heads(
         .iter()
         .map(|(class, repair)| ClassRow { priority_class: class.to_sql(), repair })
         .collect();
-    db.read(sql)
-        .bind(Json(&classes))
-        .bind(by_priority)
-        .bind(oldest)
-        .fetch_all()
-        .await
-        .sql_context("reading the heads of priority classes")
+    db.read(sql).bind(Json(&classes)).bind(by_priority).bind(oldest).fetch_all().await
 }
 
 /// JSON form of a cursor. `past` is the last finding already read for the pair.
@@ -352,12 +282,7 @@ pub async fn ready_after(
             past: *last_id,
         })
         .collect();
-    db.read(sql)
-        .bind(Json(&cursors))
-        .bind(limit)
-        .fetch_all()
-        .await
-        .sql_context("reading further ready findings")
+    db.read(sql).bind(Json(&cursors)).bind(limit).fetch_all().await
 }
 
 /// Why a ready finding's repair cannot start. Its JSON form is bound to the statement.
@@ -382,31 +307,16 @@ async fn try_defer(db: &Database, deferred: &[DeferredFinding]) -> Result<u64> {
     // If a crash loses this commit, the findings are still ready and are deferred again.
     let mut tx = Tx::begin_non_durable(db).await?;
     // Forces a lookup by ID: the index of ready findings may be very large.
-    let sql = tx.engine().sql(
-        r"/* findings::defer, sqlite */
-          UPDATE findings
-             SET deferral = d.deferral,
-                 state = CASE WHEN d.until IS NULL THEN findings.state ELSE 'waiting' END,
-                 next_at = COALESCE(d.until, findings.next_at)
-            FROM (SELECT value->>'id' AS id,
-                         value->'deferral' AS deferral,
-                         value->>'until' AS until
-                    FROM json_each($1)) AS d
-           WHERE findings.id = d.id
-             AND findings.state = 'ready'
-             AND (findings.deferral IS DISTINCT FROM d.deferral OR d.until IS NOT NULL)",
-        r"/* findings::defer, postgres */
-          UPDATE findings
-             SET deferral = d.deferral,
-                 state = CASE WHEN d.until IS NULL THEN findings.state ELSE 'waiting' END,
-                 next_at = COALESCE(d.until, findings.next_at)
-            FROM jsonb_to_recordset($1) AS d (id BIGINT, deferral JSONB, until BIGINT)
-           WHERE findings.id = d.id
-             AND findings.state || '' = 'ready'
-             AND (findings.deferral IS DISTINCT FROM d.deferral OR d.until IS NOT NULL)",
-    );
-    let written =
-        tx.query(sql).bind(Json(deferred)).execute().await.sql_context("recording deferrals")?;
+    let sql = r"/* findings::defer */
+        UPDATE findings
+           SET deferral = d.deferral,
+               state = CASE WHEN d.until IS NULL THEN findings.state ELSE 'waiting' END,
+               next_at = COALESCE(d.until, findings.next_at)
+          FROM {ROWS $1 AS d (id BIGINT, deferral JSONB, until BIGINT)}
+         WHERE findings.id = d.id
+           AND findings.state {postgres: || ''} = 'ready'
+           AND (findings.deferral IS DISTINCT FROM d.deferral OR d.until IS NOT NULL)";
+    let written = tx.query(sql).bind(Json(deferred)).execute().await?;
     tx.commit().await?;
     Ok(written)
 }
@@ -418,29 +328,15 @@ pub async fn ready_for_repositories(
     ids: &[RepositoryId],
     limit: i64,
 ) -> Result<Vec<Finding>> {
-    let sql = db.engine().sql(
-        r"/* findings::ready_for_repositories, sqlite */
-          SELECT id, goal, subject, repair, priority_class, priority, reason, hints, evidence,
-                 opened_at, opened_evaluation, state, deferral, tries, ineffective, next_at
-            FROM findings
-           WHERE repository_id IN (SELECT value FROM json_each($1)) AND state = 'ready'
-           ORDER BY id
-           LIMIT $2",
-        r"/* findings::ready_for_repositories, postgres */
-          SELECT id, goal, subject, repair, priority_class, priority, reason, hints, evidence,
-                 opened_at, opened_evaluation, state, deferral, tries, ineffective, next_at
-            FROM findings
-           WHERE repository_id = ANY($1) AND state = 'ready'
-           ORDER BY id
-           LIMIT $2",
-    );
+    let sql = r"/* findings::ready_for_repositories */
+        SELECT id, goal, subject, repair, priority_class, priority, reason, hints, evidence,
+               opened_at, opened_evaluation, state, deferral, tries, ineffective, next_at
+          FROM findings
+         WHERE repository_id {IN $1} AND state = 'ready'
+         ORDER BY id
+         LIMIT $2";
     let ids = Ids::of(ids);
-    db.read(sql)
-        .bind(&ids)
-        .bind(limit)
-        .fetch_all()
-        .await
-        .sql_context("reading ready findings of repositories")
+    db.read(sql).bind(&ids).bind(limit).fetch_all().await
 }
 
 /// Returns an open finding by ID.
@@ -455,23 +351,6 @@ pub async fn by_id(db: &Database, id: FindingId) -> Result<Option<Finding>> {
     .bind(id)
     .fetch_optional()
     .await
-    .sql_context("reading a finding")
-}
-
-/// Returns the open findings for a repository and its replicas.
-pub async fn for_repository(db: &Database, id: RepositoryId) -> Result<Vec<Finding>> {
-    db.read(
-        r"/* findings::for_repository */
-          SELECT id, goal, subject, repair, priority_class, priority, reason, hints, evidence,
-                 opened_at, opened_evaluation, state, deferral, tries, ineffective, next_at
-            FROM findings
-           WHERE repository_id = $1
-           ORDER BY id",
-    )
-    .bind(id)
-    .fetch_all()
-    .await
-    .sql_context("reading a repository's findings")
 }
 
 /// Holds up to `limit` ready findings of a goal, and updates the deferral of findings held by an
@@ -482,39 +361,19 @@ pub async fn hold_goal(db: &Database, goal: &str, deferral: &Deferral, limit: i6
 
 async fn try_hold(db: &Database, goal: &str, deferral: &Deferral, limit: i64) -> Result<u64> {
     let mut tx = Tx::begin(db).await?;
-    let sql = tx.engine().sql(
-        r"/* findings::hold_paused, sqlite */
-          UPDATE findings
-             SET state = 'held', deferral = $2
-           WHERE id IN (SELECT id
-                          FROM findings
-                         WHERE goal = $1
-                           AND (state = 'ready'
-                                OR (state = 'held'
-                                    AND deferral->>'why' IN ('paused', 'outside_window')
-                                    AND deferral <> $2))
-                         LIMIT $3)",
-        r"/* findings::hold_paused, postgres */
-          UPDATE findings
-             SET state = 'held', deferral = $2
-           WHERE id = ANY (ARRAY(SELECT id
-                                   FROM findings
-                                  WHERE goal = $1
-                                    AND (state = 'ready'
-                                         OR (state = 'held'
-                                             AND deferral->>'why' IN ('paused', 'outside_window')
-                                             AND deferral <> $2))
-                                  LIMIT $3
-                                    FOR UPDATE SKIP LOCKED))",
-    );
-    let held = tx
-        .query(sql)
-        .bind(goal)
-        .bind(Json(deferral))
-        .bind(limit)
-        .execute()
-        .await
-        .sql_context("holding the findings of a goal")?;
+    let sql = r"/* findings::hold_paused */
+        UPDATE findings
+           SET state = 'held', deferral = $2
+         WHERE id {IN (SELECT id
+                         FROM findings
+                        WHERE goal = $1
+                          AND (state = 'ready'
+                               OR (state = 'held'
+                                   AND deferral->>'why' IN ('paused', 'outside_window')
+                                   AND deferral <> $2))
+                        LIMIT $3
+                         {FOR UPDATE SKIP LOCKED})}";
+    let held = tx.query(sql).bind(goal).bind(Json(deferral)).bind(limit).execute().await?;
     tx.commit().await?;
     Ok(held)
 }
@@ -527,34 +386,17 @@ pub async fn release_except(db: &Database, goals: &[String], limit: i64) -> Resu
 
 async fn try_release(db: &Database, goals: &[String], limit: i64) -> Result<u64> {
     let mut tx = Tx::begin(db).await?;
-    let sql = tx.engine().sql(
-        r"/* findings::release_except, sqlite */
-          UPDATE findings
-             SET state = 'ready', deferral = NULL, next_at = (SELECT now FROM clock)
-           WHERE id IN (SELECT id
-                          FROM findings
-                         WHERE state = 'held'
-                           AND deferral->>'why' IN ('paused', 'outside_window')
-                           AND goal NOT IN (SELECT value FROM json_each($1))
-                         LIMIT $2)",
-        r"/* findings::release_except, postgres */
-          UPDATE findings
-             SET state = 'ready', deferral = NULL, next_at = (SELECT now FROM clock)
-           WHERE id = ANY (ARRAY(SELECT id
-                                   FROM findings
-                                  WHERE state = 'held'
-                                    AND deferral->>'why' IN ('paused', 'outside_window')
-                                    AND goal <> ALL($1)
-                                  LIMIT $2
-                                    FOR UPDATE SKIP LOCKED))",
-    );
-    let released = tx
-        .query(sql)
-        .bind(Strings(goals.to_vec()))
-        .bind(limit)
-        .execute()
-        .await
-        .sql_context("releasing held findings")?;
+    let sql = r"/* findings::release_except */
+        UPDATE findings
+           SET state = 'ready', deferral = NULL, next_at = (SELECT now FROM clock)
+         WHERE id {IN (SELECT id
+                         FROM findings
+                        WHERE state = 'held'
+                          AND deferral->>'why' IN ('paused', 'outside_window')
+                          AND goal {NOT IN $1}
+                        LIMIT $2
+                         {FOR UPDATE SKIP LOCKED})}";
+    let released = tx.query(sql).bind(Strings(goals.to_vec())).bind(limit).execute().await?;
     tx.commit().await?;
     Ok(released)
 }
@@ -629,29 +471,24 @@ pub async fn recent_replica_changes(
                           OFFSET 0) h
            ORDER BY h.finished_at, h.id",
     );
-    db.read(sql)
-        .bind(&ids)
-        .bind(since)
-        .fetch_all()
-        .await
-        .sql_context("reading recent replica changes")
+    db.read(sql).bind(&ids).bind(since).fetch_all().await
 }
 
-/// Marks a goal's findings for a repository as stuck, naming the goal `by` that undoes its repair.
-/// Running attempts continue.
+/// Marks a goal's findings for the repositories as stuck, naming the goal `by` that undoes its
+/// repair. Running attempts continue.
 pub async fn hold_oscillating(
     db: &Database,
-    repository: RepositoryId,
+    repositories: &[RepositoryId],
     goal: &str,
     by: &str,
 ) -> Result<u64> {
     let deferral = Deferral::Undone { by: by.to_owned() };
-    retry_conflicts(|| try_hold_oscillating(db, repository, goal, &deferral)).await
+    retry_conflicts(|| try_hold_oscillating(db, repositories, goal, &deferral)).await
 }
 
 async fn try_hold_oscillating(
     db: &Database,
-    repository: RepositoryId,
+    repositories: &[RepositoryId],
     goal: &str,
     deferral: &Deferral,
 ) -> Result<u64> {
@@ -663,19 +500,21 @@ async fn try_hold_oscillating(
                  SET state = 'stuck',
                      held_by = NULL,
                      deferral = $3
-               WHERE repository_id = $1
-                 AND goal = $2
+               WHERE repository_id {IN $1}
+                 AND {sqlite: +}goal = $2
                  AND state IN ('ready', 'waiting', 'held')
-                 AND repair IS NOT NULL",
+                 AND repair IS NOT NULL
+              RETURNING id",
         )
-        .bind(repository)
+        .bind(Ids::of(repositories))
         .bind(goal)
         .bind(Json(deferral))
-        .execute()
+        .scalars()
         .await
-        .sql_context("holding oscillating findings")?;
+        .map(Ids)?;
+    add_findings(&mut tx, goal, FindingChange::Stuck(&held)).await?;
     tx.commit().await?;
-    Ok(held)
+    Ok(held.0.len() as u64)
 }
 
 /// Maximum number of finding IDs listed in an audit entry.
@@ -700,39 +539,22 @@ pub async fn retry(db: &Database, ids: &[FindingId], actor: ActionContext<'_>) -
 
 async fn try_retry(db: &Database, ids: &Ids, actor: ActionContext<'_>) -> Result<u64> {
     let mut tx = Tx::begin(db).await?;
-    let sql = tx.engine().sql(
-        r"/* findings::retry, sqlite */
-          UPDATE findings
-             SET state = 'waiting',
-                 deferral = NULL,
-                 tries = 0,
-                 ineffective = 0,
-                 retried_at = (SELECT now FROM clock),
-                 next_at = (SELECT now FROM clock)
-           WHERE id IN (SELECT value FROM json_each($1))
-             AND (state = 'stuck'
-                  OR (state = 'waiting'
-                      AND repair IS NOT NULL
-                      AND repaired_at IS NULL))
-          RETURNING id",
-        r"/* findings::retry, postgres */
-          UPDATE findings
-             SET state = 'waiting',
-                 deferral = NULL,
-                 tries = 0,
-                 ineffective = 0,
-                 retried_at = (SELECT now FROM clock),
-                 next_at = (SELECT now FROM clock)
-           WHERE id = ANY($1)
-             AND (state = 'stuck'
-                  OR (state = 'waiting'
-                      AND repair IS NOT NULL
-                      AND repaired_at IS NULL))
-          RETURNING id",
-    );
-    let reset: Vec<i64> =
-        tx.query(sql).bind(ids).scalars().await.sql_context("retrying findings")?;
-    audit_and_commit(tx, actor, "backlog.retry", &reset).await
+    let sql = r"/* findings::retry */
+        UPDATE findings
+           SET state = 'waiting',
+               deferral = NULL,
+               tries = 0,
+               ineffective = 0,
+               retried_at = (SELECT now FROM clock),
+               next_at = (SELECT now FROM clock)
+         WHERE id {IN $1}
+           AND (state = 'stuck'
+                OR (state = 'waiting'
+                    AND repair IS NOT NULL
+                    AND repaired_at IS NULL))
+        RETURNING id";
+    let reset: Vec<i64> = tx.query(sql).bind(ids).scalars().await?;
+    audit_and_commit(tx, actor, AuditAction::BacklogRetry, &reset).await
 }
 
 /// Overrides the priority of findings and their queued attempts. Returns the number of findings
@@ -753,36 +575,21 @@ async fn try_bump(
     priority: i32,
     actor: ActionContext<'_>,
 ) -> Result<u64> {
-    let context = "changing the priority of findings";
     let mut tx = Tx::begin(db).await?;
     // `bumped` stops the next evaluation from restoring the priority that the goal returns.
-    let sql = tx.engine().sql(
-        r"/* findings::bump, sqlite */
-          UPDATE findings
-             SET priority = $2, bumped = $2
-           WHERE id IN (SELECT value FROM json_each($1)) AND repair IS NOT NULL
-          RETURNING id",
-        r"/* findings::bump, postgres */
-          UPDATE findings
-             SET priority = $2, bumped = $2
-           WHERE id = ANY($1) AND repair IS NOT NULL
-          RETURNING id",
-    );
-    let bumped: Vec<i64> =
-        tx.query(sql).bind(ids).bind(priority).scalars().await.sql_context(context)?;
+    let sql = r"/* findings::bump */
+        UPDATE findings
+           SET priority = $2, bumped = $2
+         WHERE id {IN $1} AND repair IS NOT NULL
+        RETURNING id";
+    let bumped: Vec<i64> = tx.query(sql).bind(ids).bind(priority).scalars().await?;
 
-    let sql = tx.engine().sql(
-        r"/* findings::bump_attempts, sqlite */
-          UPDATE attempts
-             SET priority = $2
-           WHERE state = 'queued' AND finding_id IN (SELECT value FROM json_each($1))",
-        r"/* findings::bump_attempts, postgres */
-          UPDATE attempts
-             SET priority = $2
-           WHERE state = 'queued' AND finding_id = ANY($1)",
-    );
-    tx.query(sql).bind(ids).bind(priority).execute().await.sql_context(context)?;
-    audit_and_commit(tx, actor, "backlog.bump", &bumped).await
+    let sql = r"/* findings::bump_attempts */
+        UPDATE attempts
+           SET priority = $2
+         WHERE state = 'queued' AND finding_id {IN $1}";
+    tx.query(sql).bind(ids).bind(priority).execute().await?;
+    audit_and_commit(tx, actor, AuditAction::BacklogBump, &bumped).await
 }
 
 /// Writes the audit entry, commits the transaction and returns the number of findings. Rolls back
@@ -790,7 +597,7 @@ async fn try_bump(
 pub(crate) async fn audit_and_commit(
     mut tx: Tx,
     actor: ActionContext<'_>,
-    action: &str,
+    action: AuditAction,
     ids: &[i64],
 ) -> Result<u64> {
     let count = ids.len() as u64;
@@ -809,7 +616,7 @@ pub(crate) async fn audit_and_commit(
         reason: Some(actor.reason),
         detail,
     };
-    PendingAuditEntry::from(&event).insert(&mut tx).await?;
+    event.insert(&mut tx).await?;
     tx.commit().await?;
     Ok(count)
 }

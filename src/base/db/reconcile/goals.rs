@@ -4,12 +4,13 @@ use std::time::Duration;
 
 use trued_model::goal::{GoalStatus, Severity};
 use trued_model::id::EvaluationId;
-use trued_model::report::EvaluationRow;
 use trued_model::{Millis, Timestamp};
 
+use super::circuit_breakers;
 use crate::engine::transaction::Tx;
 use crate::engine::values::Strings;
-use crate::{Database, DatabaseError, Engine, Result, SqlContext};
+use crate::report::rows::EvaluationRow;
+use crate::{Database, DatabaseError, Result};
 
 /// Returns the latest status of each goal, ordered by name.
 pub async fn states(db: &Database) -> Result<Vec<GoalStatus>> {
@@ -23,7 +24,17 @@ pub async fn states(db: &Database) -> Result<Vec<GoalStatus>> {
     )
     .fetch_all()
     .await
-    .sql_context("reading goal states")
+}
+
+/// Returns the names of the goals whose evaluations keep failing.
+pub async fn failing(db: &Database) -> Result<Vec<String>> {
+    db.read(
+        r"/* goals::failing */
+          SELECT goal
+            FROM failing_goals",
+    )
+    .scalars()
+    .await
 }
 
 /// Returns the latest status of one goal, or `None` if it is not registered.
@@ -39,14 +50,6 @@ pub async fn state(db: &Database, goal: &str) -> Result<Option<GoalStatus>> {
     .bind(goal)
     .fetch_optional()
     .await
-    .sql_context("reading a goal's state")
-}
-
-/// Registers the complete set of goals without storing a revision, for scratch databases.
-pub async fn register(db: &Database, goals: &[GoalRegistration]) -> Result<()> {
-    let mut tx = Tx::begin(db).await?;
-    replace_all(&mut tx, goals).await?;
-    tx.commit().await
 }
 
 /// Registers the complete set of goals. The state of a new goal is unknown.
@@ -54,7 +57,6 @@ pub async fn register(db: &Database, goals: &[GoalRegistration]) -> Result<()> {
 /// Deletes all other goals with their queued attempts and circuit breakers, and closes their
 /// findings. Their exceptions stay, so that a goal that returns is still paused.
 pub(crate) async fn replace_all(tx: &mut Tx, goals: &[GoalRegistration]) -> Result<()> {
-    let context = "registering goals";
     let registered: Vec<(String, Option<String>)> = tx
         .query(
             r"/* goals::digests */
@@ -62,8 +64,7 @@ pub(crate) async fn replace_all(tx: &mut Tx, goals: &[GoalRegistration]) -> Resu
                 FROM goal_states",
         )
         .fetch_all()
-        .await
-        .sql_context(context)?;
+        .await?;
 
     let mut changed = Vec::new();
     for GoalRegistration { goal, digest, severity } in goals {
@@ -84,8 +85,7 @@ pub(crate) async fn replace_all(tx: &mut Tx, goals: &[GoalRegistration]) -> Resu
         .bind(digest)
         .bind(severity.map(|severity| severity.level().as_str().to_owned()))
         .execute()
-        .await
-        .sql_context(context)?;
+        .await?;
         changed.push(goal.clone());
     }
 
@@ -93,8 +93,11 @@ pub(crate) async fn replace_all(tx: &mut Tx, goals: &[GoalRegistration]) -> Resu
     let removed =
         Strings(names.filter(|name| goals.iter().all(|kept| kept.goal != *name)).collect());
     if !removed.0.is_empty() {
-        for sql in removal_statements(tx.engine()) {
-            tx.query(sql).bind(&removed).execute().await.sql_context(context)?;
+        for sql in REMOVAL_STATEMENTS {
+            tx.query(sql).bind(&removed).execute().await?;
+        }
+        for goal in &removed.0 {
+            Box::pin(circuit_breakers::delete_for_goal(tx, goal)).await?;
         }
     }
 
@@ -123,7 +126,7 @@ pub(crate) async fn mark_changed(tx: &mut Tx, goal: &str) -> Result<()> {
              AND deferral->>'why' = 'undone'
              AND (goal = $1 OR deferral->>'by' = $1)",
     ] {
-        tx.query(sql).bind(goal).execute().await.sql_context("recording a goal's change")?;
+        tx.query(sql).bind(goal).execute().await?;
     }
     Ok(())
 }
@@ -138,7 +141,6 @@ pub async fn without_subjects(db: &Database) -> Result<Vec<String>> {
     )
     .scalars()
     .await
-    .sql_context("finding goals without subjects")
 }
 
 /// Returns the number of subjects that the goal's last completed evaluation examined, if it
@@ -153,8 +155,7 @@ pub async fn population(db: &Database, goal: &str) -> Result<Option<i64>> {
         )
         .bind(goal)
         .optional_scalar()
-        .await
-        .sql_context("reading a goal's population")?;
+        .await?;
     Ok(found.flatten())
 }
 
@@ -169,7 +170,6 @@ pub async fn all_repositories_removed(db: &Database) -> Result<bool> {
     )
     .scalar()
     .await
-    .sql_context("looking for a repository")
 }
 
 /// Stores the number of subjects that a completed evaluation examined. `None` clears it, so that a
@@ -184,89 +184,33 @@ pub async fn record_population(db: &Database, goal: &str, population: Option<i64
     .bind(goal)
     .bind(population)
     .execute()
-    .await
-    .sql_context("recording a goal's population")?;
+    .await?;
     Ok(())
 }
 
-/// Statements that close the findings of a set of goals and delete the goals and their circuit
-/// breakers. The first waits for any running merge, so that the others see its findings.
-const fn removal_statements(engine: Engine) -> [&'static str; 6] {
-    [
-        engine.sql(
-            r"/* goals::delete, sqlite */
-              DELETE FROM goal_states
-               WHERE goal IN (SELECT value FROM json_each($1))",
-            r"/* goals::delete, postgres */
-              DELETE FROM goal_states
-               WHERE goal = ANY($1)",
-        ),
-        engine.sql(
-            r"/* goals::close, sqlite */
-              INSERT INTO finding_history
-                     (id, goal, subject, repository_id, fileserver_id, repair, priority, reason,
-                      evidence, opened_at, closed_at, tries, ineffective)
-              SELECT id, goal, subject, repository_id, fileserver_id, repair, priority, reason,
-                     evidence, opened_at,
-                     (SELECT now FROM clock),
-                     tries, ineffective
-                FROM findings
-               WHERE goal IN (SELECT value FROM json_each($1))",
-            r"/* goals::close, postgres */
-              INSERT INTO finding_history
-                     (id, goal, subject, repository_id, fileserver_id, repair, priority, reason,
-                      evidence, opened_at, closed_at, tries, ineffective)
-              SELECT id, goal, subject, repository_id, fileserver_id, repair, priority, reason,
-                     evidence, opened_at,
-                     (SELECT now FROM clock),
-                     tries, ineffective
-                FROM findings
-               WHERE goal = ANY($1)",
-        ),
-        engine.sql(
-            r"/* goals::close_live, sqlite */
-              DELETE FROM findings
-               WHERE goal IN (SELECT value FROM json_each($1))",
-            r"/* goals::close_live, postgres */
-              DELETE FROM findings
-               WHERE goal = ANY($1)",
-        ),
-        engine.sql(
-            r"/* goals::delete_queued, sqlite */
-              DELETE FROM attempts
-               WHERE state = 'queued' AND goal IN (SELECT value FROM json_each($1))",
-            r"/* goals::delete_queued, postgres */
-              DELETE FROM attempts
-               WHERE state = 'queued' AND goal = ANY($1)",
-        ),
-        engine.sql(
-            r"/* goals::audit_breakers, sqlite */
-              INSERT INTO audit_log (at, actor, action, subject, reason, detail)
-              SELECT now, 'trued', 'breaker.clear', name, 'goal file removed', '{}'
-                FROM circuit_breakers, clock
-               WHERE tripped
-                 AND (name LIKE 'goal:%' OR name LIKE 'removals:%')
-                 AND substr(name, instr(name, ':') + 1) IN (SELECT value FROM json_each($1))",
-            r"/* goals::audit_breakers, postgres */
-              INSERT INTO audit_log (at, actor, action, subject, reason, detail)
-              SELECT now, 'trued', 'breaker.clear', name, 'goal file removed', '{}'
-                FROM circuit_breakers, clock
-               WHERE tripped
-                 AND (name LIKE 'goal:%' OR name LIKE 'removals:%')
-                 AND substr(name, strpos(name, ':') + 1) = ANY($1)",
-        ),
-        engine.sql(
-            r"/* goals::delete_breakers, sqlite */
-              DELETE FROM circuit_breakers
-               WHERE (name LIKE 'goal:%' OR name LIKE 'removals:%')
-                 AND substr(name, instr(name, ':') + 1) IN (SELECT value FROM json_each($1))",
-            r"/* goals::delete_breakers, postgres */
-              DELETE FROM circuit_breakers
-               WHERE (name LIKE 'goal:%' OR name LIKE 'removals:%')
-                 AND substr(name, strpos(name, ':') + 1) = ANY($1)",
-        ),
-    ]
-}
+/// Statements that close the findings of a set of goals and delete the goals. The first waits for
+/// any running merge, so that the others see its findings.
+const REMOVAL_STATEMENTS: [&str; 4] = [
+    r"/* goals::delete */
+      DELETE FROM goal_states
+       WHERE goal {IN $1}",
+    r"/* goals::close */
+      INSERT INTO finding_history
+             (id, goal, subject, repository_id, fileserver_id, repair, priority, reason,
+              evidence, opened_at, closed_at, tries, ineffective)
+      SELECT id, goal, subject, repository_id, fileserver_id, repair, priority, reason,
+             evidence, opened_at,
+             (SELECT now FROM clock),
+             tries, ineffective
+        FROM findings
+       WHERE goal {IN $1}",
+    r"/* goals::close_live */
+      DELETE FROM findings
+       WHERE goal {IN $1}",
+    r"/* goals::delete_queued */
+      DELETE FROM attempts
+       WHERE state = 'queued' AND goal {IN $1}",
+];
 
 /// A goal of the revision in force.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -295,7 +239,6 @@ pub(crate) struct LockedGoal {
 /// Fails if a revision has changed or removed the goal, so that a controller that has not seen that
 /// revision yet changes nothing.
 pub(crate) async fn lock(tx: &mut Tx, goal: &str, digest: &str) -> Result<LockedGoal> {
-    let context = "locking a goal";
     // The update changes no value. It takes the row lock, and checks the digest again after
     // waiting for it.
     let existing = tx
@@ -309,8 +252,7 @@ pub(crate) async fn lock(tx: &mut Tx, goal: &str, digest: &str) -> Result<Locked
         .bind(goal)
         .bind(digest)
         .fetch_optional()
-        .await
-        .sql_context(context)?;
+        .await?;
     if let Some(locked) = existing {
         return Ok(locked);
     }
@@ -329,8 +271,7 @@ pub(crate) async fn lock(tx: &mut Tx, goal: &str, digest: &str) -> Result<Locked
         )
         .bind(goal)
         .fetch_optional()
-        .await
-        .sql_context(context)?;
+        .await?;
     created.ok_or_else(|| {
         DatabaseError::Rejected(format!("goal {goal} was changed or removed during its evaluation"))
     })
@@ -346,7 +287,6 @@ pub async fn record_failure(
     duration: Duration,
     error: &str,
 ) -> Result<EvaluationId> {
-    let context = "recording a failed evaluation";
     let mut tx = Tx::begin(db).await?;
     lock(&mut tx, goal, digest).await?;
     tx.query(
@@ -364,8 +304,7 @@ pub async fn record_failure(
     .bind(Millis::from(duration))
     .bind(error)
     .execute()
-    .await
-    .sql_context(context)?;
+    .await?;
 
     let id = tx
         .query(
@@ -380,8 +319,7 @@ pub async fn record_failure(
         .bind(Millis::from(duration))
         .bind(error)
         .scalar()
-        .await
-        .sql_context(context)?;
+        .await?;
     tx.commit().await?;
     Ok(id)
 }
@@ -406,5 +344,4 @@ pub async fn evaluation_history(
     .bind(limit)
     .fetch_all()
     .await
-    .sql_context("reading a goal's evaluations")
 }

@@ -3,8 +3,10 @@
 use std::time::Duration;
 
 use trued_model::Timestamp;
+use trued_model::step::Step;
 
-use crate::{Database, Result, SqlContext};
+use crate::engine::values::Strings;
+use crate::{Database, Result};
 
 /// The resolution of stored times.
 const MILLISECOND: Duration = Duration::from_millis(1);
@@ -24,19 +26,17 @@ pub enum HistoryTable {
     Traffic,
     RequestMinutes,
     FileserverMinutes,
-    /// API tokens that have expired or were revoked, once no audit entry names them as its actor.
-    ApiTokens,
-    /// Git tokens that have expired or were revoked.
-    GitTokens,
-    /// Join tokens that have expired or were revoked.
-    JoinTokens,
+    /// Tokens that have expired or were revoked, except API tokens that the audit log names.
+    Tokens,
     SshKeys,
     Sessions,
     Exceptions,
+    /// Undelivered webhook events, other than notifications and those of a repository.
+    FleetEvents,
 }
 
 impl HistoryTable {
-    pub const ALL: [Self; 16] = [
+    pub const ALL: [Self; 15] = [
         Self::Findings,
         Self::Attempts,
         Self::DestructiveActions,
@@ -47,12 +47,11 @@ impl HistoryTable {
         Self::Traffic,
         Self::RequestMinutes,
         Self::FileserverMinutes,
-        Self::ApiTokens,
-        Self::GitTokens,
-        Self::JoinTokens,
+        Self::Tokens,
         Self::SshKeys,
         Self::Sessions,
         Self::Exceptions,
+        Self::FleetEvents,
     ];
 
     pub const fn name(self) -> &'static str {
@@ -67,12 +66,11 @@ impl HistoryTable {
             Self::Traffic => "traffic totals",
             Self::RequestMinutes => "request counts",
             Self::FileserverMinutes => "fileserver samples",
-            Self::ApiTokens => "API tokens",
-            Self::GitTokens => "Git tokens",
-            Self::JoinTokens => "join tokens",
+            Self::Tokens => "tokens",
             Self::SshKeys => "SSH keys",
             Self::Sessions => "sessions",
             Self::Exceptions => "exceptions",
+            Self::FleetEvents => "undelivered fleet events",
         }
     }
 }
@@ -88,7 +86,7 @@ pub async fn expire(
     limit: i64,
 ) -> Result<u64> {
     let sql = expiry_statement(history);
-    db.write(sql).bind(before).bind(limit).execute().await.sql_context("expiring history")
+    db.write(sql).bind(before).bind(limit).execute().await
 }
 
 /// Returns a statement that deletes up to `$2` rows that are older than `$1`.
@@ -104,12 +102,11 @@ const fn expiry_statement(history: HistoryTable) -> &'static str {
         HistoryTable::Traffic => EXPIRE_TRAFFIC,
         HistoryTable::RequestMinutes => EXPIRE_REQUEST_MINUTES,
         HistoryTable::FileserverMinutes => EXPIRE_FILESERVER_MINUTES,
-        HistoryTable::ApiTokens => EXPIRE_API_TOKENS,
-        HistoryTable::GitTokens => EXPIRE_GIT_TOKENS,
-        HistoryTable::JoinTokens => EXPIRE_JOIN_TOKENS,
+        HistoryTable::Tokens => EXPIRE_TOKENS,
         HistoryTable::SshKeys => EXPIRE_SSH_KEYS,
         HistoryTable::Sessions => EXPIRE_SESSIONS,
         HistoryTable::Exceptions => EXPIRE_EXCEPTIONS,
+        HistoryTable::FleetEvents => EXPIRE_FLEET_EVENTS,
     }
 }
 
@@ -216,29 +213,25 @@ const EXPIRE_FILESERVER_MINUTES: &str = r"/* history::fileserver_minutes */
               ORDER BY minute
               LIMIT $2)";
 
+const EXPIRE_FLEET_EVENTS: &str = r"/* history::fleet_events */
+    DELETE FROM webhook_events
+     WHERE id IN (SELECT id
+                    FROM webhook_events
+                   WHERE queue = 'fleet' AND created_at < $1
+                   ORDER BY created_at
+                   LIMIT $2)";
+
 // Limits keep the remaining tables small. Where a row can be renewed under its key, the
 // outer condition spares one that is renewed during the statement.
 
-const EXPIRE_API_TOKENS: &str = r"/* history::tokens */
+const EXPIRE_TOKENS: &str = r"/* history::tokens */
     DELETE FROM tokens
-     WHERE name IN (SELECT t.name
+     WHERE hash IN (SELECT t.hash
                       FROM tokens t
                      WHERE (t.expires_at < $1 OR t.revoked_at < $1)
-                       AND NOT EXISTS (SELECT 1 FROM audit_log a WHERE a.actor = t.name)
-                     LIMIT $2)";
-
-const EXPIRE_GIT_TOKENS: &str = r"/* history::git_tokens */
-    DELETE FROM git_tokens
-     WHERE name IN (SELECT name
-                      FROM git_tokens
-                     WHERE expires_at < $1 OR revoked_at < $1
-                     LIMIT $2)";
-
-const EXPIRE_JOIN_TOKENS: &str = r"/* history::join_tokens */
-    DELETE FROM join_tokens
-     WHERE name IN (SELECT name
-                      FROM join_tokens
-                     WHERE expires_at < $1 OR revoked_at < $1
+                       AND NOT EXISTS (SELECT 1
+                                         FROM audit_log a
+                                        WHERE t.kind = 'api' AND a.actor = t.name)
                      LIMIT $2)";
 
 const EXPIRE_SSH_KEYS: &str = r"/* history::ssh_keys */
@@ -308,7 +301,8 @@ impl RoutineHistory {
         }
     }
 
-    /// Deletes up to `$3` routine rows that ended in `$1..$2`.
+    /// Deletes up to `$3` routine rows that ended in `$1..$2`. `$4` names the routine steps, and so
+    /// their built-in repairs.
     const fn expiry_statement(self) -> &'static str {
         match self {
             Self::Attempts => {
@@ -319,8 +313,7 @@ impl RoutineHistory {
                                  WHERE h.finished_at >= $1
                                    AND h.finished_at < $2
                                    AND h.outcome = 'succeeded'
-                                   AND h.step IN ('verify', 'scrub', 'repack', 'back-up',
-                                                  'verify-backup', 'reconcile-lfs', 'scrub-lfs')
+                                   AND h.step {IN $4}
                                    AND NOT EXISTS (SELECT 1
                                                      FROM findings f
                                                     WHERE f.id = h.finding_id)
@@ -334,8 +327,7 @@ impl RoutineHistory {
                                   FROM finding_history h
                                  WHERE h.closed_at >= $1
                                    AND h.closed_at < $2
-                                   AND h.repair IN ('verify', 'scrub', 'repack', 'back-up',
-                                                    'verify-backup', 'reconcile-lfs', 'scrub-lfs')
+                                   AND h.repair {IN $4}
                                    AND h.tries = 0
                                    AND h.ineffective = 0
                                  ORDER BY h.closed_at
@@ -361,19 +353,20 @@ pub async fn expire_routine(
         .bind(before)
         .bind(limit - 1)
         .optional_scalar()
-        .await
-        .sql_context("finding the end of a history batch")?;
+        .await?;
     // Without a last row, fewer than `limit` rows remain and the batch extends to `before`.
     let batch_end = last.map_or(before, |last| last + MILLISECOND);
 
+    let steps = Step::ALL.iter().filter(|step| step.is_routine());
+    let steps = Strings(steps.map(ToString::to_string).collect());
     let deleted = db
         .write(routine.expiry_statement())
         .bind(from)
         .bind(batch_end)
         .bind(limit)
+        .bind(&steps)
         .execute()
-        .await
-        .sql_context("expiring history")?;
+        .await?;
 
     // An evaluation can close thousands of findings at one timestamp, so a full batch may have left
     // some behind.

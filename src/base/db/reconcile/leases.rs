@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use trued_model::Millis;
 
-use crate::{Database, Result, SqlContext};
+use crate::{Database, Result};
 
 /// A lease that outlasts a new one by this much predates a backward clock step and may be taken
 /// over. Its holder may be dead, which would block the lease until the clock catches up. A live
@@ -35,8 +35,7 @@ pub async fn acquire(db: &Database, name: &str, holder: &str, ttl: Duration) -> 
         .bind(Millis::from(ttl))
         .bind(Millis::from(CLOCK_STEP_THRESHOLD))
         .execute()
-        .await
-        .sql_context("acquiring a lease")?;
+        .await?;
     Ok(acquired == 1)
 }
 
@@ -54,7 +53,6 @@ pub async fn any_held(db: &Database, prefix: &str, ttl: Duration) -> Result<bool
     .bind(Millis::from(ttl))
     .scalar()
     .await
-    .sql_context("checking for a lease")
 }
 
 /// Releases the lease if `holder` holds it.
@@ -67,7 +65,6 @@ pub async fn release(db: &Database, name: &str, holder: &str) -> Result<()> {
     .bind(name)
     .bind(holder)
     .execute()
-    .await
-    .sql_context("releasing a lease")?;
+    .await?;
     Ok(())
 }

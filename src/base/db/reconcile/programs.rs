@@ -1,73 +1,44 @@
 //! The programs that workers offer to exec repairs. Commands stay in each worker's configuration.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use crate::engine::transaction::Tx;
-use crate::{Database, Result, SqlContext};
+use sqlx::types::Json;
 
-/// A program, as one worker declares it.
-#[derive(Debug, Clone, PartialEq, Eq, sqlx_macros::FromRow)]
-pub struct Program {
-    pub name: String,
-    pub harmless: bool,
-}
+use crate::{Database, Result};
+
+/// Whether each program is harmless, by name.
+pub type Programs = BTreeMap<String, bool>;
 
 /// Replaces the programs of the worker with this component ID.
-pub async fn replace(db: &Database, worker: &str, programs: &[Program]) -> Result<()> {
-    let context = "storing a worker's programs";
-    let mut tx = Tx::begin(db).await?;
-    tx.query(
-        r"/* programs::replace_delete */
-          DELETE FROM programs
-           WHERE worker = $1",
-    )
-    .bind(worker)
-    .execute()
-    .await
-    .sql_context(context)?;
-    for program in programs {
-        tx.query(
-            r"/* programs::replace_insert */
-              INSERT INTO programs (worker, name, harmless)
-              VALUES ($1, $2, $3)",
-        )
-        .bind(worker)
-        .bind(&program.name)
-        .bind(program.harmless)
-        .execute()
-        .await
-        .sql_context(context)?;
-    }
-    tx.commit().await
+pub async fn replace(db: &Database, worker: &str, programs: &Programs) -> Result<()> {
+    let sql = r"/* programs::replace */
+        UPDATE components
+           SET programs = $2
+         WHERE id = $1";
+    db.write(sql).bind(worker).bind(Json(programs)).execute().await?;
+    Ok(())
 }
 
 /// Returns the names that some worker declares harmless and none declares otherwise.
 pub async fn harmless(db: &Database) -> Result<BTreeSet<String>> {
     let all = all(db).await?.into_iter();
-    Ok(all.filter(|program| program.harmless).map(|program| program.name).collect())
+    Ok(all.filter_map(|(name, is_harmless)| is_harmless.then_some(name)).collect())
 }
 
-/// Returns the names that any worker declares.
-pub async fn known(db: &Database) -> Result<BTreeSet<String>> {
-    Ok(all(db).await?.into_iter().map(|program| program.name).collect())
-}
-
-/// Returns one row for each name. Revoked workers do not count. A plan's copy of the database has
-/// the programs but not their workers.
-async fn all(db: &Database) -> Result<Vec<Program>> {
-    db.read(
-        r"/* programs::all */
-          SELECT p.name, min(CASE WHEN p.harmless THEN 1 ELSE 0 END) = 1 AS harmless
-            FROM programs p
-            LEFT JOIN components c ON c.id = p.worker
-           WHERE c.revoked_at IS NULL
-           GROUP BY p.name
-           ORDER BY p.name
-           LIMIT 10000",
-    )
-    .fetch_all()
-    .await
-    .sql_context("reading the workers' programs")
+/// Returns the programs of all workers that are not revoked.
+pub async fn all(db: &Database) -> Result<Programs> {
+    let sql = r"/* programs::all */
+        SELECT DISTINCT programs
+          FROM components
+         WHERE programs IS NOT NULL
+           AND revoked_at IS NULL
+         LIMIT 10000";
+    let declared: Vec<Json<Programs>> = db.read(sql).scalars().await?;
+    let mut all = Programs::new();
+    for (name, is_harmless) in declared.into_iter().flat_map(|programs| programs.0) {
+        *all.entry(name).or_insert(true) &= is_harmless;
+    }
+    Ok(all)
 }
 
 #[cfg(test)]
@@ -84,17 +55,17 @@ mod tests {
             INSERT INTO components (id, role, name, public_key, created_at)
             VALUES ('a', 'worker', 'a', x'01', 0), ('b', 'worker', 'b', x'02', 0)";
         query(db, workers).execute().await.unwrap();
-        let page = |harmless| [Program { name: "page".into(), harmless }];
+        let page = |harmless| Programs::from([("page".to_owned(), harmless)]);
         let names = BTreeSet::from(["page".to_owned()]);
 
         replace(db, "a", &page(true)).await.unwrap();
         replace(db, "b", &page(false)).await.unwrap();
-        assert_eq!(known(db).await.unwrap(), names);
+        assert_eq!(all(db).await.unwrap(), page(false));
         assert!(harmless(db).await.unwrap().is_empty());
-        replace(db, "b", &[]).await.unwrap();
+        replace(db, "b", &Programs::new()).await.unwrap();
         assert_eq!(harmless(db).await.unwrap(), names);
-        crate::components::revoke(db, "a").await.unwrap();
-        assert!(known(db).await.unwrap().is_empty());
+        crate::access::components::revoke(db, "a").await.unwrap();
+        assert!(all(db).await.unwrap().is_empty());
         scratch.close().await;
     }
 }

@@ -4,12 +4,15 @@
 
 use std::collections::BTreeMap;
 
+use trued_model::audit::AuditAction;
 use trued_model::revision::{DefinitionFiles, ReplicationPolicy, Revision, RevisionFiles};
 
-use crate::audit::{AuditEvent, PendingAuditEntry};
+use super::budgets;
+use super::goals::{self, GoalRegistration};
+use crate::access::audit::AuditEvent;
 use crate::engine::transaction::{Tx, retry_conflicts};
-use crate::goals::{self, GoalRegistration};
-use crate::{Database, Result, SqlContext, budgets, fleet_settings, routing_rules, storage_limits};
+use crate::policy::{fleet_settings, routing_rules, storage_limits};
+use crate::{Database, Result};
 
 /// Returns the number of the revision in force, or 0 if there is none.
 pub async fn latest_number(db: &Database) -> Result<i64> {
@@ -20,7 +23,6 @@ pub async fn latest_number(db: &Database) -> Result<i64> {
     )
     .scalar()
     .await
-    .sql_context("reading the revision in force")
 }
 
 pub async fn get(db: &Database, number: i64) -> Result<Option<Revision>> {
@@ -33,7 +35,6 @@ pub async fn get(db: &Database, number: i64) -> Result<Option<Revision>> {
     .bind(number)
     .fetch_optional()
     .await
-    .sql_context("reading a revision")
 }
 
 /// Returns up to `limit` revisions with numbers below `before`, newest first.
@@ -50,7 +51,6 @@ pub async fn list(db: &Database, before: i64, limit: i64) -> Result<Vec<Revision
     .bind(limit)
     .fetch_all()
     .await
-    .sql_context("listing revisions")
 }
 
 /// Returns the files of a revision. An unknown revision has none.
@@ -65,8 +65,7 @@ pub async fn files(db: &Database, number: i64) -> Result<RevisionFiles> {
         )
         .bind(number)
         .fetch_all()
-        .await
-        .sql_context("reading the files of a revision")?;
+        .await?;
 
     let mut files = RevisionFiles::default();
     for (origin, path, text) in rows {
@@ -87,7 +86,6 @@ pub async fn builtin_version(db: &Database, number: i64) -> Result<Option<String
     .bind(number)
     .optional_scalar()
     .await
-    .sql_context("reading the version of the built-in files")
 }
 
 /// Records that a later version ships the same built-in files.
@@ -101,8 +99,7 @@ pub async fn set_builtin_version(db: &Database, number: i64, version: &str) -> R
     .bind(number)
     .bind(version)
     .execute()
-    .await
-    .sql_context("storing the version of the built-in files")?;
+    .await?;
     Ok(())
 }
 
@@ -120,7 +117,6 @@ pub async fn active_text(db: &Database, path: &str) -> Result<Option<String>> {
     .bind(path)
     .optional_scalar()
     .await
-    .sql_context("reading a definition")
 }
 
 /// A revision to store, with its effects on the state of goals.
@@ -159,7 +155,6 @@ pub async fn store(db: &Database, new: &NewRevision) -> Result<Option<Revision>>
 }
 
 async fn try_store(db: &Database, new: &NewRevision) -> Result<Option<Revision>> {
-    let context = "storing a revision";
     let mut tx = Tx::begin(db).await?;
     // The key orders revisions: the second insert of a number waits for the first, then yields.
     let inserted: Option<Revision> = tx
@@ -179,8 +174,7 @@ async fn try_store(db: &Database, new: &NewRevision) -> Result<Option<Revision>>
         .bind(&new.summary)
         .bind(new.builtin_version.as_deref())
         .fetch_optional()
-        .await
-        .sql_context(context)?;
+        .await?;
     let Some(revision) = inserted else { return Ok(None) };
 
     insert_files(&mut tx, revision.number, "builtin", &new.files.builtin).await?;
@@ -189,7 +183,7 @@ async fn try_store(db: &Database, new: &NewRevision) -> Result<Option<Revision>>
     update_goals(&mut tx, new).await?;
     storage_limits::register(&mut tx, &new.storage_limits).await?;
     for goal in &new.deleting_goals {
-        crate::exceptions::keep_paused(&mut tx, goal).await?;
+        crate::policy::exceptions::keep_paused(&mut tx, goal).await?;
     }
     if let Some(factors) = new.replication {
         fleet_settings::store_factors(&mut tx, factors).await?;
@@ -205,19 +199,18 @@ async fn try_store(db: &Database, new: &NewRevision) -> Result<Option<Revision>>
                WHERE id = 1 AND rebuilt_at IS NOT NULL",
         )
         .execute()
-        .await
-        .sql_context(context)?;
+        .await?;
     }
 
     let confirmed: BTreeMap<_, _> =
         new.allowances.iter().filter(|(_, subjects)| subjects.is_some()).collect();
-    let entry = PendingAuditEntry::from(&AuditEvent {
+    let entry = AuditEvent {
         actor: &new.actor,
-        action: "goal.apply",
+        action: AuditAction::GoalApply,
         subject: &format!("revision {}", revision.number),
         reason: Some(new.reason.as_str()).filter(|reason| !reason.is_empty()),
         detail: serde_json::json!({ "summary": new.summary, "confirmed": confirmed }),
-    });
+    };
     entry.insert(&mut tx).await?;
     tx.commit().await?;
     Ok(Some(revision))
@@ -229,7 +222,6 @@ async fn insert_files(
     origin: &str,
     files: &DefinitionFiles,
 ) -> Result<()> {
-    let context = "storing the files of a revision";
     for (path, text) in files {
         let digest = blake3::hash(text.as_bytes()).to_hex().to_string();
         tx.query(
@@ -241,8 +233,7 @@ async fn insert_files(
         .bind(&digest)
         .bind(text)
         .execute()
-        .await
-        .sql_context(context)?;
+        .await?;
         tx.query(
             r"/* revisions::insert_file */
               INSERT INTO revision_files (revision, origin, path, digest)
@@ -253,14 +244,12 @@ async fn insert_files(
         .bind(path)
         .bind(&digest)
         .execute()
-        .await
-        .sql_context(context)?;
+        .await?;
     }
     Ok(())
 }
 
 async fn update_goals(tx: &mut Tx, new: &NewRevision) -> Result<()> {
-    let context = "updating the goals of a revision";
     for (goal, allowance) in &new.allowances {
         match allowance {
             Some(subjects) => budgets::grant(tx, goal, subjects.unsigned_abs()).await?,
@@ -280,8 +269,7 @@ async fn update_goals(tx: &mut Tx, new: &NewRevision) -> Result<()> {
         .bind(goal)
         .bind(error)
         .execute()
-        .await
-        .sql_context(context)?;
+        .await?;
     }
     Ok(())
 }

@@ -1,9 +1,8 @@
 //! Lists attempts, and looks up one finding with its history.
 
-use trued_model::report::{AttemptRow, BacklogRow, ClosedFindingRow, LiveAttemptRow};
-
 use super::backlog::RawBacklogRow;
-use crate::{Database, Result, SqlContext};
+use crate::report::rows::{AttemptRow, BacklogRow, ClosedFindingRow, LiveAttemptRow};
+use crate::{Database, Result};
 
 /// Lists up to `limit` live attempts with an ID above `after`, in ID order.
 pub async fn live(db: &Database, after: i64, limit: i64) -> Result<Vec<LiveAttemptRow>> {
@@ -27,7 +26,6 @@ pub async fn live(db: &Database, after: i64, limit: i64) -> Result<Vec<LiveAttem
     .bind(limit)
     .fetch_all()
     .await
-    .sql_context("listing live attempts")
 }
 
 /// Lists up to `limit` finished attempts with an ID below `before`, highest first.
@@ -50,7 +48,6 @@ pub async fn finished(db: &Database, before: i64, limit: i64) -> Result<Vec<Atte
     .bind(limit)
     .fetch_all()
     .await
-    .sql_context("listing finished attempts")
 }
 
 /// Counts live attempts by repair.
@@ -64,7 +61,6 @@ pub async fn in_flight(db: &Database) -> Result<Vec<(String, i64)>> {
     )
     .fetch_all()
     .await
-    .sql_context("counting live attempts")
 }
 
 /// An open or closed finding with its evidence.
@@ -113,7 +109,6 @@ async fn open_finding(db: &Database, id: i64) -> Result<Option<RawBacklogRow>> {
     .bind(id)
     .fetch_optional()
     .await
-    .sql_context("reading a finding")
 }
 
 async fn closed_finding(db: &Database, id: i64) -> Result<Option<ClosedFindingRow>> {
@@ -129,7 +124,6 @@ async fn closed_finding(db: &Database, id: i64) -> Result<Option<ClosedFindingRo
     .bind(id)
     .fetch_optional()
     .await
-    .sql_context("reading a finding")
 }
 
 async fn evidence_json(db: &Database, id: i64) -> Result<Option<String>> {
@@ -146,7 +140,6 @@ async fn evidence_json(db: &Database, id: i64) -> Result<Option<String>> {
     .bind(id)
     .optional_scalar()
     .await
-    .sql_context("reading a finding")
 }
 
 /// Returns up to `limit` of a finding's live and finished attempts, newest first.
@@ -178,5 +171,4 @@ pub async fn attempts_of(db: &Database, finding: i64, limit: i64) -> Result<Vec<
     .bind(limit)
     .fetch_all()
     .await
-    .sql_context("reading a finding's attempts")
 }

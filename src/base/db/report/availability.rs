@@ -6,14 +6,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use trued_model::Timestamp;
 use trued_model::fleet::Availability;
 use trued_model::id::{FileserverId, RepositoryId};
-use trued_model::report::{RepositoryCounts, RepositoryGroup};
 use trued_model::simulation::{AffectedRepositories, MAX_LISTED_SUBJECTS};
 
 use crate::engine::values::Ids;
-use crate::{Database, Result, SqlContext};
-
-/// Error context of the queries behind [`impaired_after`].
-const LISTING: &str = "listing under-replicated repositories";
+use crate::report::rows::{RepositoryCounts, RepositoryGroup};
+use crate::{Database, Result};
 
 /// Repositories that one statement of [`count_loss`] reads.
 const LOSS_PAGE: i64 = 2_000;
@@ -61,7 +58,6 @@ pub async fn confining_rules(db: &Database, goal: &str) -> Result<Vec<String>> {
     .bind(goal)
     .scalars()
     .await
-    .sql_context("finding the strict rules that prevent a copy")
 }
 
 /// Returns whether [`count`] reads fewer than `limit` index entries. Reads at most `limit` entries
@@ -114,8 +110,7 @@ pub async fn is_cheap_to_count(db: &Database, limit: i64) -> Result<bool> {
         )
         .bind(limit)
         .scalar()
-        .await
-        .sql_context("estimating the number of impaired repositories")?;
+        .await?;
     Ok(entries < limit)
 }
 
@@ -142,7 +137,6 @@ impl ImpairedRow {
 /// Counts repositories by availability. The cost grows with the number of unhealthy replicas, and
 /// is about a second for each dead fileserver in a large fleet.
 pub async fn count(db: &Database) -> Result<RepositoryCounts> {
-    let context = "counting repositories by availability";
     let (counted_at, total): (Timestamp, i64) = db
         .read(
             r"/* report::availability::total */
@@ -152,8 +146,7 @@ pub async fn count(db: &Database) -> Result<RepositoryCounts> {
                WHERE name = 'repositories'",
         )
         .fetch_one()
-        .await
-        .sql_context(context)?;
+        .await?;
 
     let rows: Vec<ImpairedRow> = db
         .read(
@@ -170,8 +163,7 @@ pub async fn count(db: &Database) -> Result<RepositoryCounts> {
                ORDER BY g.first_id",
         )
         .fetch_all()
-        .await
-        .sql_context(context)?;
+        .await?;
 
     let mut counts = RepositoryCounts { counted_at, ..RepositoryCounts::default() };
     for row in rows {
@@ -200,22 +192,11 @@ pub async fn of(
     ids: &[RepositoryId],
 ) -> Result<BTreeMap<RepositoryId, Availability>> {
     let ids = Ids::of(ids);
-    let sql = db.engine().sql(
-        r"/* report::availability::of, sqlite */
-          SELECT repository_id, availability
-            FROM repository_redundancy
-           WHERE repository_id IN (SELECT value FROM json_each($1))",
-        r"/* report::availability::of, postgres */
-          SELECT repository_id, availability
-            FROM repository_redundancy
-           WHERE repository_id = ANY($1)",
-    );
-    let rows: Vec<(RepositoryId, Availability)> = db
-        .read(sql)
-        .bind(&ids)
-        .fetch_all()
-        .await
-        .sql_context("reading the availability of repositories")?;
+    let sql = r"/* report::availability::of */
+        SELECT repository_id, availability
+          FROM repository_redundancy
+         WHERE repository_id {IN $1}";
+    let rows: Vec<(RepositoryId, Availability)> = db.read(sql).bind(&ids).fetch_all().await?;
     Ok(rows.into_iter().collect())
 }
 
@@ -266,53 +247,26 @@ async fn after_loss(
     lost: &[FileserverId],
     fileserver: FileserverId,
 ) -> Result<Vec<(String, Option<Availability>)>> {
-    let sql = db.engine().sql(
-        r"/* report::availability::after_loss, sqlite */
-          SELECT p.name,
-                 (SELECT CASE WHEN count(*) = 0 THEN 'unavailable'
-                              WHEN count(*) - count(l.version) <= p.voter_count / 2
-                              THEN 'read-only' END
-                    FROM healthy_replicas h
-                    LEFT JOIN replicas_ahead l
-                      ON l.repository_id = h.repository_id AND l.fileserver_id = h.fileserver_id
-                   WHERE h.repository_id = p.id
-                     AND NOT (h.fileserver_id IN (SELECT value FROM json_each($2))))
-            FROM repositories p
-           WHERE p.id IN (SELECT value FROM json_each($1))
-             AND p.removed_at IS NULL
-             AND $3 = (SELECT min(r.fileserver_id)
-                         FROM replicas r
-                        WHERE r.repository_id = p.id
-                          AND r.fileserver_id IN (SELECT value FROM json_each($2))
-                          AND r.in_sync
-                          AND r.state IN ('live', 'leaving'))",
-        r"/* report::availability::after_loss, postgres */
-          SELECT p.name,
-                 (SELECT CASE WHEN count(*) = 0 THEN 'unavailable'
-                              WHEN count(*) - count(l.version) <= p.voter_count / 2
-                              THEN 'read-only' END
-                    FROM healthy_replicas h
-                    LEFT JOIN replicas_ahead l
-                      ON l.repository_id = h.repository_id AND l.fileserver_id = h.fileserver_id
-                   WHERE h.repository_id = p.id
-                     AND NOT (h.fileserver_id = ANY($2)))
-            FROM repositories p
-           WHERE p.id = ANY($1)
-             AND p.removed_at IS NULL
-             AND $3 = (SELECT min(r.fileserver_id)
-                         FROM replicas r
-                        WHERE r.repository_id = p.id
-                          AND r.fileserver_id = ANY($2)
-                          AND r.in_sync
-                          AND r.state IN ('live', 'leaving'))",
-    );
-    db.read(sql)
-        .bind(Ids::of(ids))
-        .bind(Ids::of(lost))
-        .bind(fileserver)
-        .fetch_all()
-        .await
-        .sql_context("counting the repositories that a loss of fileservers affects")
+    let sql = r"/* report::availability::after_loss */
+        SELECT p.name,
+               (SELECT CASE WHEN count(*) = 0 THEN 'unavailable'
+                            WHEN count(*) - count(l.version) <= p.voter_count / 2
+                            THEN 'read-only' END
+                  FROM healthy_replicas h
+                  LEFT JOIN replicas_ahead l
+                    ON l.repository_id = h.repository_id AND l.fileserver_id = h.fileserver_id
+                 WHERE h.repository_id = p.id
+                   AND NOT (h.fileserver_id {IN $2}))
+          FROM repositories p
+         WHERE p.id {IN $1}
+           AND p.removed_at IS NULL
+           AND $3 = (SELECT min(r.fileserver_id)
+                       FROM replicas r
+                      WHERE r.repository_id = p.id
+                        AND r.fileserver_id {IN $2}
+                        AND r.in_sync
+                        AND r.state IN ('live', 'leaving'))";
+    db.read(sql).bind(Ids::of(ids)).bind(Ids::of(lost)).bind(fileserver).fetch_all().await
 }
 
 /// Returns the repositories that are not healthy among the first `window` suspects with an ID above
@@ -424,7 +378,6 @@ async fn flagged_after(
     .bind(limit)
     .scalars()
     .await
-    .sql_context(LISTING)
 }
 
 /// Returns the fileservers that are offline or whose storage root was replaced.
@@ -437,7 +390,6 @@ async fn unreachable_fileservers(db: &Database) -> Result<Vec<FileserverId>> {
     )
     .scalars()
     .await
-    .sql_context(LISTING)
 }
 
 /// Returns the first repositories in `(after, until]` that have a replica on `fileserver`.
@@ -464,5 +416,4 @@ async fn stored_on(
     .bind(limit)
     .scalars()
     .await
-    .sql_context(LISTING)
 }

@@ -1,5 +1,7 @@
 //! Counts and lists the backlog: the open findings that have a repair.
 
+pub(crate) mod selective;
+
 use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
@@ -7,11 +9,11 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 use trued_model::finding::{Deferral, FindingState, STALLED_AFTER};
 use trued_model::id::FileserverId;
-use trued_model::report::BacklogRow;
 use trued_model::{Millis, Timestamp};
 
-use super::selective;
-use crate::{Database, Result, SqlContext};
+use crate::engine::values::Strings;
+use crate::report::rows::BacklogRow;
+use crate::{Database, Result};
 
 /// A finding is failing once this many attempts have failed since it last made progress.
 pub const FAILING_AFTER: i32 = 3;
@@ -27,25 +29,24 @@ pub struct GoalBacklog {
     pub failing: i64,
 }
 
-/// The ready findings of one repair.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ReadyBacklog {
+/// A row of the view `stalled_repairs`.
+#[derive(Debug, Clone, PartialEq, Eq, sqlx_macros::FromRow)]
+pub struct Stall {
+    pub goal: String,
     pub repair: String,
-    pub count: i64,
-    /// The earliest time at which one of them became ready.
-    pub since: Timestamp,
+    /// The earliest time at which one of the goal's findings became ready.
+    pub ready_since: Timestamp,
 }
 
 /// Backlog size by state.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct BacklogCounts {
-    /// Findings by state.
-    pub states: Vec<(FindingState, i64)>,
     /// Findings by goal and state.
     pub goals: Vec<GoalBacklog>,
     /// Time at which the oldest finding was opened.
     pub oldest: Option<Timestamp>,
-    pub ready: Vec<ReadyBacklog>,
+    /// Ordered by repair, and then by the start of the stall.
+    pub stalls: Vec<Stall>,
     /// By goal, the findings whose attempts have been unable to proceed for [`STALLED_AFTER`].
     pub long_waits: BTreeMap<String, i64>,
 }
@@ -53,37 +54,20 @@ pub struct BacklogCounts {
 impl BacklogCounts {
     /// Number of findings in `state`.
     pub fn of(&self, state: FindingState) -> i64 {
-        self.states.iter().find(|(entry, _)| *entry == state).map_or(0, |(_, count)| *count)
+        self.goals.iter().filter(|entry| entry.state == state).map(|entry| entry.count).sum()
     }
 
     pub fn total(&self) -> i64 {
-        self.states.iter().map(|(_, count)| count).sum()
+        self.goals.iter().map(|entry| entry.count).sum()
     }
 
     fn add_row(&mut self, row: CountRow) {
-        let CountRow { state, repair, goal, count, failing, oldest, since, long_waits } = row;
+        let CountRow { state, repair, goal, count, failing, oldest, long_waits } = row;
         self.oldest = Some(self.oldest.unwrap_or(oldest).min(oldest));
-        match self.states.iter_mut().find(|(entry, _)| *entry == state) {
-            Some((_, total)) => *total += count,
-            None => self.states.push((state, count)),
-        }
-        if state == FindingState::Ready {
-            self.add_ready(&repair, count, since);
-        }
         if long_waits > 0 && state != FindingState::Blocked {
             *self.long_waits.entry(goal.clone()).or_default() += long_waits;
         }
         self.goals.push(GoalBacklog { goal, repair, state, count, failing });
-    }
-
-    fn add_ready(&mut self, repair: &str, count: i64, since: Timestamp) {
-        match self.ready.iter_mut().find(|ready| ready.repair == repair) {
-            Some(ready) => {
-                ready.count += count;
-                ready.since = ready.since.min(since);
-            }
-            None => self.ready.push(ReadyBacklog { repair: repair.to_owned(), count, since }),
-        }
     }
 }
 
@@ -124,7 +108,6 @@ pub async fn by_fileserver(db: &Database) -> Result<Vec<(FileserverId, i64)>> {
     )
     .fetch_all()
     .await
-    .sql_context("counting findings by fileserver")
 }
 
 #[derive(sqlx_macros::FromRow)]
@@ -135,11 +118,10 @@ struct CountRow {
     count: i64,
     failing: i64,
     oldest: Timestamp,
-    since: Timestamp,
     long_waits: i64,
 }
 
-/// Counts the backlog by state and finds its oldest finding.
+/// Counts the backlog by state, and finds its oldest finding and its stalls.
 pub async fn counts(db: &Database) -> Result<BacklogCounts> {
     let rows: Vec<CountRow> = db
         .read(
@@ -148,7 +130,6 @@ pub async fn counts(db: &Database) -> Result<BacklogCounts> {
                      count(*) AS count,
                      count(CASE WHEN tries >= $1 AND repaired_at IS NULL THEN 1 END) AS failing,
                      min(opened_at) AS oldest,
-                     min(next_at) AS since,
                      count(CASE WHEN waited_ms >= $2 THEN 1 END) AS long_waits
                 FROM findings
                WHERE repair IS NOT NULL
@@ -158,14 +139,31 @@ pub async fn counts(db: &Database) -> Result<BacklogCounts> {
         .bind(FAILING_AFTER)
         .bind(Millis::from(STALLED_AFTER))
         .fetch_all()
-        .await
-        .sql_context("counting the backlog")?;
+        .await?;
 
     let mut counts = BacklogCounts::default();
     for row in rows {
         counts.add_row(row);
     }
+    let ready = counts.goals.iter().filter(|entry| entry.state == FindingState::Ready);
+    let goals: Vec<_> = ready.map(|entry| entry.goal.clone()).collect();
+    if !goals.is_empty() {
+        counts.stalls = stalls(db, Strings(goals)).await?;
+    }
     Ok(counts)
+}
+
+async fn stalls(db: &Database, goals: Strings) -> Result<Vec<Stall>> {
+    db.read(
+        r"/* report::backlog::stalls */
+          SELECT goal, repair, ready_since
+            FROM stalled_repairs
+           WHERE goal {IN $1}
+           ORDER BY repair, ready_since",
+    )
+    .bind(&goals)
+    .fetch_all()
+    .await
 }
 
 /// Returns up to `limit` IDs of matching open findings, ascending from `after`, for bulk actions.
@@ -199,34 +197,6 @@ pub async fn ids(
     .bind(after)
     .scalars()
     .await
-    .sql_context("selecting findings")
-}
-
-/// Returns the most common deferral reason among up to 1,000 ready findings of a repair, or `None`
-/// if none is deferred.
-pub async fn top_deferral(db: &Database, repair: &str) -> Result<Option<String>> {
-    let top: Option<(Option<String>, i64)> = db
-        .read(
-            // Order by the index of deferred findings. Otherwise SQLite scans the whole backlog.
-            // `|| ''` keeps the query planner from using an index on `repair` instead.
-            r"/* report::backlog::common_deferral */
-              SELECT s.why, count(*) AS many
-                FROM (SELECT CAST(deferral AS TEXT) AS why
-                        FROM findings
-                       WHERE state = 'ready'
-                         AND repair || '' = $1
-                         AND deferral IS NOT NULL
-                       ORDER BY goal, id
-                       LIMIT 1000) s
-               GROUP BY s.why
-               ORDER BY many DESC
-               LIMIT 1",
-        )
-        .bind(repair)
-        .fetch_optional()
-        .await
-        .sql_context("reading the backlog's deferral reasons")?;
-    Ok(top.and_then(|(reason, _)| reason).map(|text| describe_deferral(&text)))
 }
 
 /// Pagination cursor for the backlog, which is ordered by priority and then age. Formatted as
@@ -307,8 +277,7 @@ pub async fn list(
         .bind(after.priority)
         .bind(after.id)
         .fetch_all()
-        .await
-        .sql_context("listing the backlog")?;
+        .await?;
     Ok(rows.into_iter().map(RawBacklogRow::decode).collect())
 }
 
@@ -339,8 +308,7 @@ pub async fn of_goal(
         .bind(goal)
         .bind(limit)
         .fetch_all()
-        .await
-        .sql_context("listing the findings of a goal")?;
+        .await?;
     Ok(rows.into_iter().map(RawBacklogRow::decode_with_evidence).collect())
 }
 

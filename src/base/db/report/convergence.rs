@@ -4,7 +4,7 @@ use sqlx::types::Json;
 use trued_model::Timestamp;
 use trued_model::finding::{Deferral, FindingState};
 
-use crate::{Database, Result, SqlContext};
+use crate::{Database, Result};
 
 /// Open findings that are in the same situation.
 #[derive(Debug, sqlx_macros::FromRow)]
@@ -47,7 +47,6 @@ pub async fn open_work(
     .bind(since)
     .fetch_all()
     .await
-    .sql_context("reading the open work of a goal")
 }
 
 /// Returns when a finding of the goal last closed, unless that was before `since`.
@@ -64,7 +63,6 @@ pub async fn last_closed(db: &Database, goal: &str, since: Timestamp) -> Result<
     .bind(since)
     .optional_scalar()
     .await
-    .sql_context("reading the last closed finding of a goal")
 }
 
 /// Whether a quarantined copy remains where this strict rule forbids it, or may remain because the
@@ -79,5 +77,4 @@ pub async fn has_forbidden_copy(db: &Database, rule: &str, revision: i64) -> Res
     .bind(revision)
     .scalar()
     .await
-    .sql_context("looking for forbidden copies")
 }

@@ -3,10 +3,9 @@
 //!
 //! History lookups read only the last 1,000 rows that have no repository.
 
-use trued_model::report::{AttemptRow, BacklogRow, ClosedFindingRow};
-
 use super::backlog::RawBacklogRow;
-use crate::{Database, Result, SqlContext};
+use crate::report::rows::{AttemptRow, BacklogRow, ClosedFindingRow};
+use crate::{Database, Result};
 
 /// Returns up to `limit` open findings for a `key:…` subject, most urgent first.
 pub async fn open(db: &Database, subject: &str, limit: i64) -> Result<Vec<BacklogRow>> {
@@ -31,8 +30,7 @@ pub async fn open(db: &Database, subject: &str, limit: i64) -> Result<Vec<Backlo
         .bind(subject)
         .bind(limit)
         .fetch_all()
-        .await
-        .sql_context("reading open findings of a key")?;
+        .await?;
     Ok(rows.into_iter().map(RawBacklogRow::decode).collect())
 }
 
@@ -64,7 +62,6 @@ pub async fn attempts(db: &Database, subject: &str, limit: i64) -> Result<Vec<At
     .bind(limit)
     .fetch_all()
     .await
-    .sql_context("reading attempts of a key")
 }
 
 /// Returns up to `limit` of the subject's closed findings, newest first.
@@ -87,5 +84,4 @@ pub async fn closed(db: &Database, subject: &str, limit: i64) -> Result<Vec<Clos
     .bind(limit)
     .fetch_all()
     .await
-    .sql_context("reading closed findings of a key")
 }

@@ -1,9 +1,9 @@
 //! Replicas that are out of sync, and how far they lag.
 
 use trued_model::id::{FileserverId, RepositoryId};
-use trued_model::report::LaggingReplicaRow;
 
-use crate::{Database, Result, SqlContext};
+use crate::report::rows::LaggingReplicaRow;
+use crate::{Database, Result};
 
 /// Returns up to `limit` complete replicas that are out of sync, in the order of their repository
 /// and fileserver IDs, starting after the pair `after`. Does not depend on findings, so it includes
@@ -55,13 +55,7 @@ pub async fn page(
             JOIN fileservers f ON f.id = r.fileserver_id
            ORDER BY r.repository_id, r.fileserver_id",
     );
-    db.read(sql)
-        .bind(after_repository)
-        .bind(after_fileserver)
-        .bind(limit)
-        .fetch_all()
-        .await
-        .sql_context("listing lagging replicas")
+    db.read(sql).bind(after_repository).bind(after_fileserver).bind(limit).fetch_all().await
 }
 
 /// Counts up to 100,000 replicas on a fileserver that are out of sync, or that differ on disk and
@@ -69,67 +63,35 @@ pub async fn page(
 /// would keep a stopped fleet from starting one fileserver at a time.
 pub async fn count_repairable(db: &Database, fileserver: FileserverId) -> Result<u32> {
     // Without the hint, SQLite would read every replica of the fileserver.
-    let sql = db.engine().sql(
-        r"/* report::lag::count_repairable, sqlite */
-          SELECT count(*)
-            FROM (SELECT 1
-                    FROM (SELECT repository_id
-                            FROM replicas INDEXED BY replicas_not_in_sync
-                           WHERE NOT in_sync
-                             AND fileserver_id = $1
-                             AND state IN ('live', 'leaving')
-                           UNION ALL
-                          SELECT i.repository_id
-                            FROM inventory_drift i
-                           WHERE i.fileserver_id = $1
-                             AND i.found IN ('missing', 'changed')
-                             AND (SELECT r.in_sync AND r.state IN ('live', 'leaving')
-                                    FROM replicas r
-                                   WHERE r.repository_id = i.repository_id
-                                     AND r.fileserver_id = i.fileserver_id)) AS stale
-                   WHERE (SELECT count(*)
-                            FROM replicas o
-                            JOIN repositories p ON p.id = o.repository_id
-                            JOIN fileservers f ON f.id = o.fileserver_id
-                           WHERE o.repository_id = stale.repository_id
-                             AND o.fileserver_id <> $1
-                             AND o.state IN ('live', 'leaving')
-                             AND o.in_sync
-                             AND p.removed_at IS NULL
-                             AND f.health <> 'offline'
-                             AND f.empty_since IS NULL) > 0
-                   LIMIT 100000) AS repairable",
-        r"/* report::lag::count_repairable, postgres */
-          SELECT count(*)
-            FROM (SELECT 1
-                    FROM (SELECT repository_id
-                            FROM replicas
-                           WHERE NOT in_sync
-                             AND fileserver_id = $1
-                             AND state IN ('live', 'leaving')
-                           UNION ALL
-                          SELECT i.repository_id
-                            FROM inventory_drift i
-                           WHERE i.fileserver_id = $1
-                             AND i.found IN ('missing', 'changed')
-                             AND (SELECT r.in_sync AND r.state IN ('live', 'leaving')
-                                    FROM replicas r
-                                   WHERE r.repository_id = i.repository_id
-                                     AND r.fileserver_id = i.fileserver_id)) AS stale
-                   WHERE (SELECT count(*)
-                            FROM replicas o
-                            JOIN repositories p ON p.id = o.repository_id
-                            JOIN fileservers f ON f.id = o.fileserver_id
-                           WHERE o.repository_id = stale.repository_id
-                             AND o.fileserver_id <> $1
-                             AND o.state IN ('live', 'leaving')
-                             AND o.in_sync
-                             AND p.removed_at IS NULL
-                             AND f.health <> 'offline'
-                             AND f.empty_since IS NULL) > 0
-                   LIMIT 100000) AS repairable",
-    );
-    let count: i64 =
-        db.read(sql).bind(fileserver).scalar().await.sql_context("counting stale replicas")?;
+    let sql = r"/* report::lag::count_repairable */
+        SELECT count(*)
+          FROM (SELECT 1
+                  FROM (SELECT repository_id
+                          FROM replicas {sqlite: INDEXED BY replicas_not_in_sync}
+                         WHERE NOT in_sync
+                           AND fileserver_id = $1
+                           AND state IN ('live', 'leaving')
+                         UNION ALL
+                        SELECT i.repository_id
+                          FROM inventory_drift i
+                         WHERE i.fileserver_id = $1
+                           AND i.found IN ('missing', 'changed')
+                           AND (SELECT r.in_sync AND r.state IN ('live', 'leaving')
+                                  FROM replicas r
+                                 WHERE r.repository_id = i.repository_id
+                                   AND r.fileserver_id = i.fileserver_id)) AS stale
+                 WHERE (SELECT count(*)
+                          FROM replicas o
+                          JOIN repositories p ON p.id = o.repository_id
+                          JOIN fileservers f ON f.id = o.fileserver_id
+                         WHERE o.repository_id = stale.repository_id
+                           AND o.fileserver_id <> $1
+                           AND o.state IN ('live', 'leaving')
+                           AND o.in_sync
+                           AND p.removed_at IS NULL
+                           AND f.health <> 'offline'
+                           AND f.empty_since IS NULL) > 0
+                 LIMIT 100000) AS repairable";
+    let count: i64 = db.read(sql).bind(fileserver).scalar().await?;
     Ok(u32::try_from(count).unwrap_or(u32::MAX))
 }

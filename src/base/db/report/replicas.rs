@@ -4,7 +4,7 @@ use trued_model::fleet::ReplicaState;
 use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::{ByteSize, Timestamp};
 
-use crate::{Database, Result, SqlContext};
+use crate::{Database, Result};
 
 /// A replica in the list of a fileserver.
 #[derive(Debug, Clone, PartialEq, Eq, sqlx_macros::FromRow)]
@@ -46,5 +46,4 @@ pub async fn page(
     .bind(limit)
     .fetch_all()
     .await
-    .sql_context("listing the replicas of a fileserver")
 }

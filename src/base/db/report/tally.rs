@@ -3,7 +3,7 @@
 
 use trued_model::Timestamp;
 
-use crate::{Database, Result, SqlContext};
+use crate::{Database, Result};
 
 /// Counts of one goal's finished evaluations.
 #[derive(Debug, Clone, PartialEq, Eq, sqlx_macros::FromRow)]
@@ -35,7 +35,6 @@ pub async fn last_evaluation_id(db: &Database) -> Result<i64> {
     )
     .scalar()
     .await
-    .sql_context("reading the last evaluation")
 }
 
 /// Counts the evaluations after `id`, by goal.
@@ -54,29 +53,6 @@ pub async fn evaluations_after(db: &Database, id: i64) -> Result<Vec<EvaluationT
     .bind(id)
     .fetch_all()
     .await
-    .sql_context("counting evaluations")
-}
-
-/// Whether an attempt of `repair` has succeeded or failed since `since`. Searches backwards and
-/// stops at the first match, because a busy fleet finishes a million attempts in ten minutes.
-pub async fn is_progressing(db: &Database, repair: &str, since: Timestamp) -> Result<bool> {
-    let latest: Option<i64> = db
-        .read(
-            r"/* report::tally::is_progressing */
-              SELECT id
-                FROM attempt_history
-               WHERE finished_at >= $1
-                 AND repair = $2
-                 AND outcome IN ('succeeded', 'failed')
-               ORDER BY finished_at DESC
-               LIMIT 1",
-        )
-        .bind(since)
-        .bind(repair)
-        .optional_scalar()
-        .await
-        .sql_context("checking whether a repair is making progress")?;
-    Ok(latest.is_some())
 }
 
 /// Counts the attempts that finished in `from..before`, by repair and outcome.
@@ -96,7 +72,6 @@ pub async fn finished_between(
     .bind(before)
     .fetch_all()
     .await
-    .sql_context("counting finished attempts")
 }
 
 /// Counts the pushes that finished at or after `since`.
@@ -110,5 +85,4 @@ pub async fn pushes_since(db: &Database, since: Timestamp) -> Result<i64> {
     .bind(since)
     .scalar()
     .await
-    .sql_context("counting finished pushes")
 }

@@ -1,10 +1,10 @@
 //! Timeline of one subject: open findings, attempts and closed findings.
 
 use trued_model::id::{FileserverId, RepositoryId};
-use trued_model::report::{AttemptRow, BacklogRow, ClosedFindingRow, InventoryDriftRow};
 
 use super::backlog::RawBacklogRow;
-use crate::{Database, Result, SqlContext};
+use crate::report::rows::{AttemptRow, BacklogRow, ClosedFindingRow, InventoryDriftRow};
+use crate::{Database, Result};
 
 /// What a timeline is about. For key subjects, see [`keyed`](super::keyed).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -78,7 +78,7 @@ pub async fn open(db: &Database, subject: TimelineSubject, limit: i64) -> Result
         .fetch_all()
         .await
     };
-    let rows: Vec<RawBacklogRow> = result.sql_context("reading open findings of a subject")?;
+    let rows: Vec<RawBacklogRow> = result?;
     Ok(rows.into_iter().map(RawBacklogRow::decode).collect())
 }
 
@@ -107,7 +107,6 @@ pub async fn live(db: &Database, subject: TimelineSubject, limit: i64) -> Result
     .bind(limit)
     .fetch_all()
     .await
-    .sql_context("reading live attempts of a subject")
 }
 
 /// Returns finished attempts, newest first. For a fileserver, searches only the fleet's last 1,000.
@@ -117,7 +116,7 @@ pub async fn finished(
     limit: i64,
 ) -> Result<Vec<AttemptRow>> {
     let (repository, fileserver) = subject.bind_values();
-    let result = if repository > 0 {
+    if repository > 0 {
         db.read(
             r"/* report::timeline::finished, of a repository */
               SELECT a.id, a.goal, a.subject, a.repair, a.step, a.number,
@@ -159,8 +158,7 @@ pub async fn finished(
         .bind(limit)
         .fetch_all()
         .await
-    };
-    result.sql_context("reading finished attempts of a subject")
+    }
 }
 
 /// Returns closed findings, newest first. For a fileserver, searches only the fleet's last 1,000.
@@ -170,7 +168,7 @@ pub async fn closed(
     limit: i64,
 ) -> Result<Vec<ClosedFindingRow>> {
     let (repository, fileserver) = subject.bind_values();
-    let result = if repository > 0 {
+    if repository > 0 {
         db.read(
             r"/* report::timeline::closed, of a repository */
               SELECT h.id, h.goal, h.subject,
@@ -207,8 +205,7 @@ pub async fn closed(
         .bind(limit)
         .fetch_all()
         .await
-    };
-    result.sql_context("reading closed findings of a subject")
+    }
 }
 
 /// Returns the inventory drift of a repository's replicas.
@@ -234,5 +231,4 @@ pub async fn inventory_drift(
     .bind(repository)
     .fetch_all()
     .await
-    .sql_context("reading inventory drift of a repository")
 }

@@ -1,11 +1,11 @@
 //! Ranks the rows of the `traffic` view.
 
+use trued_model::Timestamp;
 use trued_model::id::FileserverId;
-use trued_model::report::{TrafficEntry, TrafficGroup, TrafficSort};
 use trued_model::traffic::TrafficTotals;
-use trued_model::{ByteSize, Millis, Timestamp};
 
-use crate::{Database, Result, SqlContext};
+use crate::report::rows::{TrafficEntry, TrafficGroup, TrafficSort};
+use crate::{Database, Result};
 
 /// Selects and orders traffic.
 #[derive(Debug, Clone, Copy)]
@@ -21,43 +21,14 @@ pub struct TrafficFilter {
 struct NamedTotals {
     name: String,
     #[sqlx(flatten)]
-    sums: Sums,
+    totals: TrafficTotals,
 }
 
 #[derive(sqlx_macros::FromRow)]
 struct MinuteTotals {
     minute: Timestamp,
     #[sqlx(flatten)]
-    sums: Sums,
-}
-
-#[derive(sqlx_macros::FromRow)]
-struct Sums {
-    requests: i64,
-    cpu_ms: Millis,
-    bytes: ByteSize,
-    wait_ms: Millis,
-    cache_hits: i64,
-    queued: i64,
-    shed: i64,
-    failed: i64,
-    duration_ms: Millis,
-}
-
-impl From<Sums> for TrafficTotals {
-    fn from(sums: Sums) -> Self {
-        Self {
-            requests: sums.requests,
-            cpu_ms: sums.cpu_ms,
-            bytes: sums.bytes,
-            wait_ms: sums.wait_ms,
-            cache_hits: sums.cache_hits,
-            queued: sums.queued,
-            shed: sums.shed,
-            failed: sums.failed,
-            duration_ms: sums.duration_ms,
-        }
-    }
+    totals: TrafficTotals,
 }
 
 /// Returns the `limit` heaviest entries of a dimension, heaviest first. The name of a repository is
@@ -102,13 +73,9 @@ pub async fn heaviest(
         .bind(filter.sort)
         .bind(limit)
         .fetch_all()
-        .await
-        .sql_context("ranking traffic")?;
-    let entries = rows.into_iter().map(|row| TrafficEntry {
-        dimension,
-        name: row.name,
-        totals: row.sums.into(),
-    });
+        .await?;
+    let entries =
+        rows.into_iter().map(|row| TrafficEntry { dimension, name: row.name, totals: row.totals });
     Ok(entries.collect())
 }
 
@@ -143,9 +110,8 @@ pub async fn by_minute(
         .bind(since)
         .bind(fileserver)
         .fetch_all()
-        .await
-        .sql_context("summing traffic by minute")?;
-    Ok(rows.into_iter().map(|row| (row.minute, row.sums.into())).collect())
+        .await?;
+    Ok(rows.into_iter().map(|row| (row.minute, row.totals)).collect())
 }
 
 /// Returns whether fewer than `limit` rows are stored from `since` on. Reads at most `limit` rows.
@@ -163,7 +129,6 @@ pub async fn is_cheap_to_rank(db: &Database, since: Timestamp, limit: i64) -> Re
         .bind(since)
         .bind(limit)
         .scalar()
-        .await
-        .sql_context("counting traffic rows")?;
+        .await?;
     Ok(rows < limit)
 }

@@ -1,38 +1,37 @@
 //! Inputs for backlog forecasts and charts: each goal's recent evaluations and the deferral reasons
 //! of its ready findings.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use trued_model::finding::Deferral;
-use trued_model::forecast::BacklogSample;
 use trued_model::id::FileserverId;
 use trued_model::{ByteSize, Millis, Timestamp};
 
 use super::backlog::FAILING_AFTER;
-use crate::{Database, Result, SqlContext};
+use crate::{Database, Result};
 
 /// Evaluations per goal used for a forecast. This is one hour at the default schedule.
 const FORECAST_EVALUATIONS: i64 = 30;
 /// Number of findings sampled for deferral reasons.
 const DEFERRAL_SAMPLE_SIZE: i64 = 1_000;
 
-#[derive(sqlx_macros::FromRow)]
-struct EvaluationCounts {
-    goal: String,
-    started_at: Timestamp,
-    findings: i64,
-    closed: i64,
-    opened: i64,
+/// One sample of a backlog.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct BacklogSample {
+    pub at: Timestamp,
+    /// Items remaining.
+    pub left: i64,
 }
 
 /// Returns the recent successful evaluations of each goal that has findings, ordered by goal and
 /// time. Counts that are only lower bounds are excluded.
-pub async fn recent_evaluations(db: &Database) -> Result<Vec<(String, Vec<BacklogSample>)>> {
+pub async fn recent_evaluations(db: &Database) -> Result<BTreeMap<String, Vec<BacklogSample>>> {
     // CROSS JOIN makes SQLite start from the few goals instead of the many evaluations.
-    let rows: Vec<EvaluationCounts> = db
+    let rows: Vec<(String, Timestamp, i64)> = db
         .read(
             r"/* report::trend::evaluations */
-              SELECT e.goal, e.started_at, e.findings, e.closed, e.opened
+              SELECT e.goal, e.started_at, e.findings
                 FROM goal_states g
                CROSS JOIN evaluations e
                WHERE e.goal = g.goal
@@ -50,22 +49,11 @@ pub async fn recent_evaluations(db: &Database) -> Result<Vec<(String, Vec<Backlo
         )
         .bind(FORECAST_EVALUATIONS)
         .fetch_all()
-        .await
-        .sql_context("reading recent evaluations")?;
+        .await?;
 
-    // The rows of one goal are adjacent.
-    let mut goals: Vec<(String, Vec<BacklogSample>)> = Vec::new();
-    for row in rows {
-        let sample = BacklogSample {
-            at: row.started_at,
-            left: row.findings,
-            completed: row.closed,
-            added: row.opened,
-        };
-        match goals.last_mut() {
-            Some((goal, samples)) if *goal == row.goal => samples.push(sample),
-            _ => goals.push((row.goal, vec![sample])),
-        }
+    let mut goals: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for (goal, at, left) in rows {
+        goals.entry(goal).or_default().push(BacklogSample { at, left });
     }
     Ok(goals)
 }
@@ -90,8 +78,7 @@ pub async fn top_deferral(db: &Database, goal: &str) -> Result<Option<Deferral>>
         .bind(goal)
         .bind(DEFERRAL_SAMPLE_SIZE)
         .fetch_optional()
-        .await
-        .sql_context("reading a goal's deferral reasons")?;
+        .await?;
     // A deferral that a newer version wrote may not parse, and then counts as none.
     Ok(top.and_then(|(reason, _)| serde_json::from_str(&reason).ok()))
 }
@@ -140,7 +127,6 @@ pub async fn goal_samples(
     .bind(Millis::from(step))
     .fetch_all()
     .await
-    .sql_context("reading the backlog's history")
 }
 
 /// The repair state of a sampled finding.
@@ -176,8 +162,7 @@ pub async fn sample(db: &Database, goal: &str, limit: i64) -> Result<Vec<Finding
         .bind(goal)
         .bind(limit)
         .fetch_all()
-        .await
-        .sql_context("sampling a goal's findings")?;
+        .await?;
     let samples = rows.into_iter().map(|row| FindingSample {
         // A deferral that a newer version wrote may not parse, and then counts as none.
         deferral: row.deferral.and_then(|text| serde_json::from_str(&text).ok()),
@@ -225,7 +210,6 @@ pub async fn recent_attempts(db: &Database, since: Timestamp) -> Result<Vec<Atte
     .bind(since)
     .fetch_all()
     .await
-    .sql_context("reading recent attempts")
 }
 
 /// A fileserver whose agent limits the combined rate of its transfers.
@@ -246,5 +230,4 @@ pub async fn agent_caps(db: &Database) -> Result<Vec<AgentCap>> {
     )
     .fetch_all()
     .await
-    .sql_context("reading the agents' limits")
 }

@@ -27,8 +27,8 @@ use trued_model::{ByteSize, Millis};
 
 use crate::engine::transaction::{Tx, retry_conflicts};
 use crate::engine::values::Ids;
-use crate::repositories::lock;
-use crate::{Database, Result, SqlContext, webhook_events};
+use crate::repository_lock::lock;
+use crate::{Database, Result, webhook_events};
 use state::locked_state;
 
 pub(crate) use adopt::make_authoritative;
@@ -36,13 +36,11 @@ pub use adopt::{
     Adoption, adopt, advance_epoch, cancel_superseded_adoption, fence_all, is_database_behind,
     pending_adoption, repositories_ahead_of_database, request_adoption,
 };
-#[cfg(any(test, feature = "test-util"))]
-pub use history::list_history;
 pub use history::{
     CommandFilter, FleetLogFilter, LogFilter, PushRecord, RecentPushCounts, read, recent_counts,
     search_fleet_log, search_log,
 };
-pub use recovery::{ClaimedPush, OwnPush, close_recovered, expired, mark_undecided, take_over};
+pub use recovery::{ClaimedPush, OwnPush, close_recovered, mark_undecided, take_over};
 pub use state::{BlockingPush, PushBlockers, PushState, WriteLock, blockers, replicas, state};
 
 mod adopt;
@@ -241,7 +239,6 @@ async fn next_epoch(tx: &mut Tx, repository: RepositoryId, min_epoch: i64) -> Re
     .bind(MAX_EPOCH)
     .optional_scalar()
     .await
-    .sql_context("allocating a push epoch")
 }
 
 /// Inserts the open push and returns its ID.
@@ -272,39 +269,19 @@ async fn insert(
     .bind(request.push.pusher)
     .scalar()
     .await
-    .sql_context("opening a push")
 }
 
 /// Inserts the other pushes of a batch, copying the shared columns from the open push.
 async fn insert_batched(tx: &mut Tx, open_id: i64, batched: &[PushEntry<'_>]) -> Result<()> {
-    let sql = tx.engine().sql(
-        r"/* pushes::insert_batched, sqlite */
-          INSERT INTO pushes
-                 (repository_id, state, base_version, epoch, router, voters, opened_at,
-                  lease_until, pusher, commands)
-          SELECT u.repository_id, 'batched', u.base_version, u.epoch, u.router, u.voters,
-                 u.opened_at, u.lease_until,
-                 e.value->>'pusher',
-                 e.value->'commands'
-            FROM pushes u, json_each($2) e
-           WHERE u.id = $1",
-        r"/* pushes::insert_batched, postgres */
-          INSERT INTO pushes
-                 (repository_id, state, base_version, epoch, router, voters, opened_at,
-                  lease_until, pusher, commands)
-          SELECT u.repository_id, 'batched', u.base_version, u.epoch, u.router, u.voters,
-                 u.opened_at, u.lease_until,
-                 e.value->>'pusher',
-                 e.value->'commands'
-            FROM pushes u, jsonb_array_elements($2) e (value)
-           WHERE u.id = $1",
-    );
-    tx.query(sql)
-        .bind(open_id)
-        .bind(Json(batched))
-        .execute()
-        .await
-        .sql_context("opening a push")?;
+    let sql = r"/* pushes::insert_batched */
+        INSERT INTO pushes
+               (repository_id, state, base_version, epoch, router, voters, opened_at,
+                lease_until, pusher, commands)
+        SELECT u.repository_id, 'batched', u.base_version, u.epoch, u.router, u.voters,
+               u.opened_at, u.lease_until, e.pusher, e.commands
+          FROM pushes u, {ROWS $2 AS e (pusher TEXT, commands JSONB)}
+         WHERE u.id = $1";
+    tx.query(sql).bind(open_id).bind(Json(batched)).execute().await?;
     Ok(())
 }
 
@@ -323,8 +300,7 @@ pub async fn renew(db: &Database, id: i64, epoch: i64, lease: Duration) -> Resul
         .bind(epoch)
         .bind(Millis::from(lease))
         .execute()
-        .await
-        .sql_context("renewing a push's lease")?;
+        .await?;
     Ok(renewed == 1)
 }
 
@@ -340,8 +316,7 @@ pub async fn was_committed(db: &Database, id: i64) -> Result<Option<bool>> {
         )
         .bind(id)
         .optional_scalar()
-        .await
-        .sql_context("reading a push's outcome")?;
+        .await?;
     Ok(state.map(|state| state == ClosedState::Committed.as_str()))
 }
 
@@ -416,39 +391,25 @@ async fn record_pack_stats(
     repository: RepositoryId,
     sizes: &ReplicaSizes,
 ) -> Result<()> {
-    let sql = tx.engine().sql(
-        r"/* pushes::record_pack_stats, sqlite */
-          UPDATE replicas
-             SET packs = t.value->1->>'packs',
-                 loose = t.value->1->>'loose',
-                 indexed = t.value->1->>'indexed',
-                 unpacked_bytes = t.value->1->>'unpacked_bytes',
-                 base_id = t.value->1->'base'->>'id',
-                 shared_bytes = COALESCE(t.value->1->'base'->>'bytes', 0),
-                 bytes = CASE WHEN $3 > 0 THEN $3 ELSE bytes END
-            FROM json_each($2) t
-           WHERE replicas.repository_id = $1
-             AND replicas.fileserver_id = t.value->>0",
-        r"/* pushes::record_pack_stats, postgres */
-          UPDATE replicas
-             SET packs = CAST(t.value->1->>'packs' AS BIGINT),
-                 loose = CAST(t.value->1->>'loose' AS BIGINT),
-                 indexed = CAST(t.value->1->>'indexed' AS BOOLEAN),
-                 unpacked_bytes = CAST(t.value->1->>'unpacked_bytes' AS BIGINT),
-                 base_id = t.value->1->'base'->>'id',
-                 shared_bytes = COALESCE(CAST(t.value->1->'base'->>'bytes' AS BIGINT), 0),
-                 bytes = CASE WHEN CAST($3 AS BIGINT) > 0 THEN $3 ELSE bytes END
-            FROM jsonb_array_elements($2) t (value)
-           WHERE replicas.repository_id = $1
-             AND replicas.fileserver_id = CAST(t.value->>0 AS BIGINT)",
-    );
+    let sql = r"/* pushes::record_pack_stats */
+        UPDATE replicas
+           SET packs = CAST(t.value->1->>'packs' AS BIGINT),
+               loose = CAST(t.value->1->>'loose' AS BIGINT),
+               indexed = CAST(t.value->1->>'indexed' AS BOOLEAN),
+               unpacked_bytes = CAST(t.value->1->>'unpacked_bytes' AS BIGINT),
+               base_id = t.value->1->'base'->>'id',
+               shared_bytes = COALESCE(CAST(t.value->1->'base'->>'bytes' AS BIGINT), 0),
+               bytes = CASE WHEN CAST($3 AS BIGINT) > 0 THEN $3 ELSE bytes END
+          FROM {sqlite: json_each($2) t}
+               {postgres: jsonb_array_elements($2) t (value)}
+         WHERE replicas.repository_id = $1
+           AND replicas.fileserver_id = CAST(t.value->>0 AS BIGINT)";
     tx.query(sql)
         .bind(repository)
         .bind(Json(&sizes.pack_stats))
         .bind(sizes.largest)
         .execute()
-        .await
-        .sql_context("recording pack statistics")?;
+        .await?;
     Ok(())
 }
 
@@ -474,38 +435,22 @@ async fn try_abort(db: &Database, push: PushHandle, diverged: &Ids) -> Result<bo
     )
     .bind(push.repository)
     .execute()
-    .await
-    .sql_context("closing a push")?;
+    .await?;
 
     // Returning early rolls the deletion back.
     if !close(&mut tx, push, ClosedState::Aborted, None).await? {
         return Ok(false);
     }
 
-    let sql = tx.engine().sql(
-        r"/* pushes::mark_diverged, sqlite */
-          UPDATE replicas
-             SET in_sync = FALSE,
-                 out_of_sync_since = COALESCE(out_of_sync_since, (SELECT now FROM clock))
-           WHERE repository_id = $1
-             AND state <> 'creating'
-             AND in_sync
-             AND fileserver_id IN (SELECT value FROM json_each($2))",
-        r"/* pushes::mark_diverged, postgres */
-          UPDATE replicas
-             SET in_sync = FALSE,
-                 out_of_sync_since = COALESCE(out_of_sync_since, (SELECT now FROM clock))
-           WHERE repository_id = $1
-             AND state <> 'creating'
-             AND in_sync
-             AND fileserver_id = ANY($2)",
-    );
-    tx.query(sql)
-        .bind(push.repository)
-        .bind(diverged)
-        .execute()
-        .await
-        .sql_context("marking diverged replicas")?;
+    let sql = r"/* pushes::mark_diverged */
+        UPDATE replicas
+           SET in_sync = FALSE,
+               out_of_sync_since = COALESCE(out_of_sync_since, (SELECT now FROM clock))
+         WHERE repository_id = $1
+           AND state <> 'creating'
+           AND in_sync
+           AND fileserver_id {IN $2}";
+    tx.query(sql).bind(push.repository).bind(diverged).execute().await?;
     tx.commit().await?;
     Ok(true)
 }
@@ -556,11 +501,10 @@ async fn close(
         .bind(state.as_str())
         .bind(recovered_by)
         .fetch_optional()
-        .await
-        .sql_context("closing a push")?;
+        .await?;
     let Some((has_subscribers, is_batch)) = flags else { return Ok(false) };
     if has_subscribers && state == ClosedState::Committed {
-        Box::pin(webhook_events::add_batch(tx, push)).await?;
+        Box::pin(webhook_events::repositories::add_batch(tx, push.repository, push.id)).await?;
     }
     if is_batch {
         close_batched(tx, push.repository, state, recovered_by).await?;
@@ -587,8 +531,7 @@ async fn close_batched(
     .bind(state.as_str())
     .bind(recovered_by)
     .execute()
-    .await
-    .sql_context("closing a push")?;
+    .await?;
     Ok(())
 }
 
@@ -606,7 +549,6 @@ async fn advance_version(
     bytes: ByteSize,
     is_push: bool,
 ) -> Result<()> {
-    let context = "recording a push's outcome";
     tx.query(
         r"/* pushes::advance_version */
           UPDATE repositories
@@ -614,18 +556,10 @@ async fn advance_version(
                  checksum = $3,
                  checksum_key = $4,
                  bytes = CASE WHEN $5 > 0 THEN $5 ELSE bytes END,
-                 last_pushed_at = CASE
-                                    WHEN $6 AND NOT EXISTS (SELECT 1 FROM mirrors
-                                                             WHERE repository_id = $1)
-                                    THEN (SELECT now FROM clock)
-                                    ELSE last_pushed_at
-                                  END,
-                 last_used_at = CASE
-                                  WHEN $6 AND NOT EXISTS (SELECT 1 FROM mirrors
-                                                           WHERE repository_id = $1)
-                                  THEN (SELECT now FROM clock)
-                                  ELSE last_used_at
-                                END,
+                 (last_pushed_at, last_used_at) =
+                 (SELECT COALESCE(max(now), last_pushed_at), COALESCE(max(now), last_used_at)
+                    FROM clock
+                   WHERE $6 AND NOT EXISTS (SELECT 1 FROM mirrors WHERE repository_id = $1)),
                  backup_changes = backup_changes + 1,
                  backup_due_since = COALESCE(backup_due_since, (SELECT now FROM clock))
            WHERE id = $1",
@@ -637,59 +571,33 @@ async fn advance_version(
     .bind(bytes)
     .bind(is_push)
     .execute()
-    .await
-    .sql_context(context)?;
+    .await?;
 
     // The size is indexed, so changing it rewrites the row's entry in every index. To limit this,
     // it is written only when it is off by more than 1/32.
-    let sql = tx.engine().sql(
-        r"/* pushes::advance_replicas, sqlite */
-          UPDATE replicas
-             SET in_sync = t.advances,
-                 out_of_sync_since = CASE
-                                       WHEN t.advances THEN out_of_sync_since
-                                       ELSE COALESCE(out_of_sync_since, (SELECT now FROM clock))
-                                     END,
-                 version = CASE WHEN t.advances THEN $2 ELSE version END,
-                 checksum = CASE WHEN t.advances THEN $3 ELSE checksum END,
-                 checksum_key = CASE WHEN t.advances THEN $4 ELSE checksum_key END,
-                 bytes = CASE
-                           WHEN t.advances AND $5 > 0 AND abs(bytes - $5) > bytes / 32 THEN $5
-                           ELSE bytes
-                         END
-            FROM (SELECT r.fileserver_id,
-                         r.corruption IS NULL
-                           AND r.fileserver_id IN (SELECT value FROM json_each($6)) AS advances
-                    FROM replicas r
-                   WHERE r.repository_id = $1) t
-           WHERE replicas.repository_id = $1
-             AND replicas.fileserver_id = t.fileserver_id
-             AND state <> 'creating'
-             AND in_sync",
-        r"/* pushes::advance_replicas, postgres */
-          UPDATE replicas
-             SET in_sync = t.advances,
-                 out_of_sync_since = CASE
-                                       WHEN t.advances THEN out_of_sync_since
-                                       ELSE COALESCE(out_of_sync_since, (SELECT now FROM clock))
-                                     END,
-                 version = CASE WHEN t.advances THEN $2 ELSE version END,
-                 checksum = CASE WHEN t.advances THEN $3 ELSE checksum END,
-                 checksum_key = CASE WHEN t.advances THEN $4 ELSE checksum_key END,
-                 bytes = CASE
-                           WHEN t.advances AND $5 > 0 AND abs(bytes - $5) > bytes / 32 THEN $5
-                           ELSE bytes
-                         END
-            FROM (SELECT r.fileserver_id,
-                         r.corruption IS NULL
-                           AND r.fileserver_id = ANY($6) AS advances
-                    FROM replicas r
-                   WHERE r.repository_id = $1) t
-           WHERE replicas.repository_id = $1
-             AND replicas.fileserver_id = t.fileserver_id
-             AND state <> 'creating'
-             AND in_sync",
-    );
+    let sql = r"/* pushes::advance_replicas */
+        UPDATE replicas
+           SET in_sync = t.advances,
+               out_of_sync_since = CASE
+                                     WHEN t.advances THEN out_of_sync_since
+                                     ELSE COALESCE(out_of_sync_since, (SELECT now FROM clock))
+                                   END,
+               version = CASE WHEN t.advances THEN $2 ELSE version END,
+               checksum = CASE WHEN t.advances THEN $3 ELSE checksum END,
+               checksum_key = CASE WHEN t.advances THEN $4 ELSE checksum_key END,
+               bytes = CASE
+                         WHEN t.advances AND $5 > 0 AND abs(bytes - $5) > bytes / 32 THEN $5
+                         ELSE bytes
+                       END
+          FROM (SELECT r.fileserver_id,
+                       r.corruption IS NULL
+                         AND r.fileserver_id {IN $6} AS advances
+                  FROM replicas r
+                 WHERE r.repository_id = $1) t
+         WHERE replicas.repository_id = $1
+           AND replicas.fileserver_id = t.fileserver_id
+           AND state <> 'creating'
+           AND in_sync";
     tx.query(sql)
         .bind(repository)
         .bind(version)
@@ -698,7 +606,6 @@ async fn advance_version(
         .bind(bytes)
         .bind(matching)
         .execute()
-        .await
-        .sql_context(context)?;
+        .await?;
     Ok(())
 }

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use serde::Serialize;
 use sqlx::types::Json;
-use trued_model::trend::{RequestCounts, RequestKind};
+use trued_model::request_counts::{RequestCounts, RequestKind};
 use trued_model::{Millis, Timestamp};
 
-use crate::{Database, Result, SqlContext};
+use crate::{Database, Result};
 
 /// The `latency_ms` of the row that counts every request, with or without a latency.
 const ALL_REQUESTS: Millis = Millis::ZERO;
@@ -51,35 +51,16 @@ pub async fn add(
         rows.push(Bucket { latency_ms, requests, failed: 0 });
     }
 
-    let sql = db.engine().sql(
-        r"/* request_minutes::add, sqlite */
-          INSERT INTO request_minutes (minute, kind, latency_ms, requests, failed)
-          SELECT ((SELECT now FROM clock) - $2) / 60000 * 60000,
-                 $1,
-                 value->>'latency_ms',
-                 value->>'requests',
-                 value->>'failed'
-            FROM json_each($3)
-           WHERE true
-              ON CONFLICT (minute, kind, latency_ms) DO UPDATE
-             SET requests = request_minutes.requests + excluded.requests,
-                 failed = request_minutes.failed + excluded.failed",
-        r"/* request_minutes::add, postgres */
-          INSERT INTO request_minutes (minute, kind, latency_ms, requests, failed)
-          SELECT ((SELECT now FROM clock) - $2) / 60000 * 60000,
-                 $1, v.latency_ms, v.requests, v.failed
-            FROM jsonb_to_recordset($3) AS v (latency_ms BIGINT, requests BIGINT, failed BIGINT)
-              ON CONFLICT (minute, kind, latency_ms) DO UPDATE
-             SET requests = request_minutes.requests + excluded.requests,
-                 failed = request_minutes.failed + excluded.failed",
-    );
-    db.write(sql)
-        .bind(kind)
-        .bind(Millis::from(age))
-        .bind(Json(&rows))
-        .execute()
-        .await
-        .sql_context("recording requests")?;
+    let sql = r"/* request_minutes::add */
+        INSERT INTO request_minutes (minute, kind, latency_ms, requests, failed)
+        SELECT ((SELECT now FROM clock) - $2) / 60000 * 60000,
+               $1, v.latency_ms, v.requests, v.failed
+          FROM {ROWS $3 AS v (latency_ms BIGINT, requests BIGINT, failed BIGINT)}
+         WHERE true
+            ON CONFLICT (minute, kind, latency_ms) DO UPDATE
+           SET requests = request_minutes.requests + excluded.requests,
+               failed = request_minutes.failed + excluded.failed";
+    db.write(sql).bind(kind).bind(Millis::from(age)).bind(Json(&rows)).execute().await?;
     Ok(())
 }
 
@@ -105,7 +86,6 @@ pub async fn by_step(
         .bind(since)
         .bind(Millis::from(step))
         .fetch_all()
-        .await
-        .sql_context("reading the history of requests")?;
+        .await?;
     Ok(rows.into_iter().map(|row| (row.minute.floor(step), row.kind, row.bucket.into())).collect())
 }

@@ -4,14 +4,16 @@
 use std::time::Duration;
 
 use sqlx::types::Json;
+use std::collections::BTreeMap;
 use trued_model::fleet::{Health, Intent, ReplicaState};
 use trued_model::grant::Endpoint;
 use trued_model::id::{FileserverId, RepositoryId};
+use trued_model::routing_rules::{Attributes, ReadSource};
 use trued_model::sql::{AgentKeys, EngineRow};
 use trued_model::wire::read::RefState;
 use trued_model::{Millis, Timestamp};
 
-use crate::{Database, Result, SqlContext};
+use crate::{Database, Result};
 
 /// A repository and its readable replicas.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
@@ -130,8 +132,7 @@ pub async fn by_name(db: &Database, name: &str, fallback: &str) -> Result<Option
         .bind(name)
         .bind(fallback)
         .fetch_all()
-        .await
-        .sql_context("looking up a repository's route")?;
+        .await?;
 
     // The query returns both repositories if both names exist. `name` takes precedence.
     let has_name = rows.iter().any(|row| row.name == name);
@@ -185,8 +186,7 @@ pub async fn resolve(db: &Database, name: &str, fallback: &str) -> Result<Option
         .bind(name)
         .bind(fallback)
         .fetch_optional()
-        .await
-        .sql_context("looking up a former repository name")?;
+        .await?;
     let Some((id, current_name)) = renamed else { return Ok(None) };
 
     // A second rename between the queries must not look like a free name, which a push could claim.
@@ -240,41 +240,20 @@ pub async fn record_observations(
             verdict: if observation.online { Health::Online } else { Health::Offline },
         })
         .collect();
-    let sql = db.engine().sql(
-        r"/* routing::record_observations, sqlite */
-          INSERT INTO observations (observer, rack_id, fileserver_id, verdict, at)
-          SELECT $1,
-                 COALESCE((SELECT id FROM racks WHERE name = $2), 0),
-                 f.id,
-                 v.value->>'verdict',
-                 (SELECT now FROM clock)
-            FROM json_each($3) AS v
-            JOIN fileservers f ON f.id = v.value->>'id'
-           WHERE true
-              ON CONFLICT (observer, fileserver_id) DO UPDATE
-             SET rack_id = excluded.rack_id,
-                 verdict = excluded.verdict,
-                 at = excluded.at",
-        r"/* routing::record_observations, postgres */
-          INSERT INTO observations (observer, rack_id, fileserver_id, verdict, at)
-          SELECT $1,
-                 COALESCE((SELECT id FROM racks WHERE name = $2), 0),
-                 f.id, v.verdict,
-                 (SELECT now FROM clock)
-            FROM jsonb_to_recordset($3) AS v (id BIGINT, verdict TEXT)
-            JOIN fileservers f ON f.id = v.id
-              ON CONFLICT (observer, fileserver_id) DO UPDATE
-             SET rack_id = excluded.rack_id,
-                 verdict = excluded.verdict,
-                 at = excluded.at",
-    );
-    db.write(sql)
-        .bind(observer)
-        .bind(rack)
-        .bind(Json(&rows))
-        .execute()
-        .await
-        .sql_context("recording fileserver observations")
+    let sql = r"/* routing::record_observations */
+        INSERT INTO observations (observer, rack_id, fileserver_id, verdict, at)
+        SELECT $1,
+               COALESCE((SELECT id FROM racks WHERE name = $2), 0),
+               f.id, v.verdict,
+               (SELECT now FROM clock)
+          FROM {ROWS $3 AS v (id BIGINT, verdict TEXT)}
+          JOIN fileservers f ON f.id = v.id
+         WHERE true
+            ON CONFLICT (observer, fileserver_id) DO UPDATE
+           SET rack_id = excluded.rack_id,
+               verdict = excluded.verdict,
+               at = excluded.at";
+    db.write(sql).bind(observer).bind(rack).bind(Json(&rows)).execute().await
 }
 
 /// A stored observation of a fileserver.
@@ -316,8 +295,7 @@ pub async fn peer_reports(db: &Database, max_age: Duration) -> Result<Vec<PeerRe
         )
         .bind(Millis::from(max_age))
         .fetch_all()
-        .await
-        .sql_context("reading fileserver observations")?;
+        .await?;
     let to_report = |row: PeerReportRow| PeerReport {
         observer: row.observer,
         rack: row.rack_id,
@@ -326,4 +304,17 @@ pub async fn peer_reports(db: &Database, max_age: Duration) -> Result<Vec<PeerRe
         online: row.verdict == Health::Online,
     };
     Ok(rows.into_iter().map(to_report).collect())
+}
+
+/// Describes `replicas` to the rules, in the same order.
+pub fn sources<'a>(
+    replicas: &'a [ReadReplica],
+    attributes: &'a BTreeMap<FileserverId, Attributes>,
+) -> Vec<ReadSource<'a>> {
+    let describe = |replica: &'a ReadReplica| ReadSource {
+        name: &replica.endpoint.name,
+        rack: &replica.rack,
+        attributes: attributes.get(&replica.fileserver),
+    };
+    replicas.iter().map(describe).collect()
 }

@@ -6,7 +6,7 @@ use trued_model::Timestamp;
 use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::traffic::{Account, TrafficMinute, TrafficTotals};
 
-use crate::{Database, Result, SqlContext};
+use crate::{Database, Result};
 
 /// A row of `traffic`, without its fileserver.
 #[derive(Serialize)]
@@ -59,76 +59,38 @@ pub async fn record(
     minutes: &[TrafficMinute],
 ) -> Result<u64> {
     let rows: Vec<_> = minutes.iter().flat_map(rows_of).collect();
-    let sql = db.engine().sql(
-        r"/* traffic_minutes::record, sqlite */
-          INSERT INTO traffic
-                 (minute, fileserver_id, dimension, name, bucket, repository_id, requests,
-                  cpu_ms, bytes, wait_ms, cache_hits, queued, shed, failed, duration_ms)
-          SELECT value->>'minute',
-                 $1,
-                 value->>'dimension',
-                 value->>'name',
-                 value->>'bucket',
-                 value->>'repository_id',
-                 value->>'requests',
-                 value->>'cpu_ms',
-                 value->>'bytes',
-                 value->>'wait_ms',
-                 value->>'cache_hits',
-                 value->>'queued',
-                 value->>'shed',
-                 value->>'failed',
-                 value->>'duration_ms'
-            FROM json_each($2)
-           WHERE true
-              ON CONFLICT (minute, fileserver_id, dimension, name, bucket) DO UPDATE
-             SET requests = excluded.requests,
-                 cpu_ms = excluded.cpu_ms,
-                 bytes = excluded.bytes,
-                 wait_ms = excluded.wait_ms,
-                 cache_hits = excluded.cache_hits,
-                 queued = excluded.queued,
-                 shed = excluded.shed,
-                 failed = excluded.failed,
-                 duration_ms = excluded.duration_ms
-           WHERE excluded.requests > traffic.requests",
-        r"/* traffic_minutes::record, postgres */
-          INSERT INTO traffic
-                 (minute, fileserver_id, dimension, name, bucket, repository_id, requests,
-                  cpu_ms, bytes, wait_ms, cache_hits, queued, shed, failed, duration_ms)
-          SELECT v.minute, $1, v.dimension, v.name, v.bucket, v.repository_id, v.requests,
-                 v.cpu_ms, v.bytes, v.wait_ms, v.cache_hits, v.queued, v.shed, v.failed,
-                 v.duration_ms
-            FROM jsonb_to_recordset($2) AS v (minute BIGINT,
-                                              dimension TEXT,
-                                              name TEXT,
-                                              bucket BIGINT,
-                                              repository_id BIGINT,
-                                              requests BIGINT,
-                                              cpu_ms BIGINT,
-                                              bytes BIGINT,
-                                              wait_ms BIGINT,
-                                              cache_hits BIGINT,
-                                              queued BIGINT,
-                                              shed BIGINT,
-                                              failed BIGINT,
-                                              duration_ms BIGINT)
-              ON CONFLICT (minute, fileserver_id, dimension, name, bucket) DO UPDATE
-             SET requests = excluded.requests,
-                 cpu_ms = excluded.cpu_ms,
-                 bytes = excluded.bytes,
-                 wait_ms = excluded.wait_ms,
-                 cache_hits = excluded.cache_hits,
-                 queued = excluded.queued,
-                 shed = excluded.shed,
-                 failed = excluded.failed,
-                 duration_ms = excluded.duration_ms
-           WHERE excluded.requests > traffic.requests",
-    );
-    db.write(sql)
-        .bind(fileserver)
-        .bind(Json(&rows))
-        .execute()
-        .await
-        .sql_context("recording traffic")
+    let sql = r"/* traffic_minutes::record */
+        INSERT INTO traffic
+               (minute, fileserver_id, dimension, name, bucket, repository_id, requests,
+                cpu_ms, bytes, wait_ms, cache_hits, queued, shed, failed, duration_ms)
+        SELECT v.minute, $1, v.dimension, v.name, v.bucket, v.repository_id, v.requests,
+               v.cpu_ms, v.bytes, v.wait_ms, v.cache_hits, v.queued, v.shed, v.failed,
+               v.duration_ms
+          FROM {ROWS $2 AS v (minute BIGINT,
+                              dimension TEXT,
+                              name TEXT,
+                              bucket BIGINT,
+                              repository_id BIGINT,
+                              requests BIGINT,
+                              cpu_ms BIGINT,
+                              bytes BIGINT,
+                              wait_ms BIGINT,
+                              cache_hits BIGINT,
+                              queued BIGINT,
+                              shed BIGINT,
+                              failed BIGINT,
+                              duration_ms BIGINT)}
+         WHERE true
+            ON CONFLICT (minute, fileserver_id, dimension, name, bucket) DO UPDATE
+           SET requests = excluded.requests,
+               cpu_ms = excluded.cpu_ms,
+               bytes = excluded.bytes,
+               wait_ms = excluded.wait_ms,
+               cache_hits = excluded.cache_hits,
+               queued = excluded.queued,
+               shed = excluded.shed,
+               failed = excluded.failed,
+               duration_ms = excluded.duration_ms
+         WHERE excluded.requests > traffic.requests";
+    db.write(sql).bind(fileserver).bind(Json(&rows)).execute().await
 }

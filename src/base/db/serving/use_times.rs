@@ -6,7 +6,7 @@ use trued_model::id::RepositoryId;
 use trued_model::{Millis, Timestamp};
 
 use crate::engine::values::Ids;
-use crate::{Database, Engine, Result, SqlContext};
+use crate::{Database, Engine, Result};
 
 /// How long a router may ignore the reads of a repository after it has reported one.
 pub const READ_MEMORY: Duration = Duration::from_mins(5);
@@ -36,7 +36,6 @@ pub async fn of(db: &Database, id: RepositoryId) -> Result<Option<UseTimes>> {
     .bind(id)
     .fetch_optional()
     .await
-    .sql_context("reading when a repository was used")
 }
 
 /// Records that the repositories were read just now, and returns those that must be tried again.
@@ -44,7 +43,6 @@ pub async fn of(db: &Database, id: RepositoryId) -> Result<Option<UseTimes>> {
 /// Rows that another transaction has locked are skipped, because waiting for one would keep pushes
 /// to all the others waiting too, and could deadlock.
 pub async fn record_reads(db: &Database, ids: &[RepositoryId]) -> Result<Vec<RepositoryId>> {
-    let context = "recording reads";
     let ids = Ids::of(ids);
     let resolution = Millis::from(READ_RESOLUTION);
     if db.engine() == Engine::Sqlite {
@@ -59,8 +57,7 @@ pub async fn record_reads(db: &Database, ids: &[RepositoryId]) -> Result<Vec<Rep
         .bind(&ids)
         .bind(resolution)
         .execute()
-        .await
-        .sql_context(context)?;
+        .await?;
         return Ok(Vec::new());
     }
 
@@ -93,5 +90,4 @@ pub async fn record_reads(db: &Database, ids: &[RepositoryId]) -> Result<Vec<Rep
     .bind(resolution)
     .scalars()
     .await
-    .sql_context(context)
 }

@@ -9,8 +9,8 @@ use trued_model::ByteSize;
 use trued_model::id::RepositoryId;
 use trued_model::simulation::{Fault, NewFileserver};
 
-use super::{CONTEXT, SimulationDatabase, Snapshot, run};
-use crate::{Database, Result, SqlContext as _};
+use super::{SimulationDatabase, Snapshot, run};
+use crate::{Database, Result};
 
 const COPIED: [&str; 5] =
     ["racks", "fileservers", "fileserver_labels", "repositories", "repository_labels"];
@@ -135,6 +135,6 @@ impl SimulationDatabase {
                 JOIN repository_labels l USING (repository_id)
                WHERE l.key = 'drill fault'",
         );
-        query.fetch_all().await.sql_context(CONTEXT)
+        query.fetch_all().await
     }
 }

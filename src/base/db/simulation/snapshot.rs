@@ -1,15 +1,17 @@
 //! Reads the rows that a simulation needs, as JSON, so that they can cross engines.
 
+use sqlx::types::Json;
 use sqlx::{SqlSafeStr as _, SqlStr};
-use trued_model::Timestamp;
 use trued_model::id::{FileserverId, RepositoryId};
-use trued_model::published;
+use trued_model::{Timestamp, published};
 
 use super::SimulationDatabase;
+use crate::engine::Pools;
 use crate::engine::transaction::Tx;
-use crate::{Database, DatabaseError, Engine, Pools, Result, SqlContext as _};
+use crate::error::SqlContext as _;
+use crate::reconcile::programs::{self, Programs};
+use crate::{Database, DatabaseError, Engine, Result};
 
-const CONTEXT: &str = "copying the database for a plan";
 /// Rows per table. A table with more is reported as cut.
 const MAX_ROWS: usize = 100_000;
 /// Tables that are large even in a small fleet, and that no simulated step reads.
@@ -30,6 +32,8 @@ pub struct Snapshot {
     /// Tables that have more rows than a snapshot holds.
     pub cut: Vec<&'static str>,
     tables: Vec<TableRows>,
+    /// Dispatch must know which are harmless.
+    programs: Programs,
 }
 
 #[derive(Debug)]
@@ -142,8 +146,6 @@ impl Snapshot {
         sample: Option<&[RepositoryId]>,
     ) -> Result<Self> {
         let mut names: Vec<_> = published::names().collect();
-        // Dispatch must know which programs are harmless.
-        names.push("programs");
         names.retain(|name| !NOT_COPIED.contains(name));
         // The triggers on `replicas` count them by repository and rack, so those must exist.
         // Those on `lfs_objects` must find no repository, whose total is copied.
@@ -162,19 +164,14 @@ impl Snapshot {
             let ids: Vec<_> = ids.iter().map(|id| id.0.to_string()).collect();
             if ids.is_empty() { "NULL".to_owned() } else { ids.join(", ") }
         });
+        let programs = programs::all(live).await?;
         let mut tx = begin_read_only(live).await?;
-        let query = tx.query(
-            r"/* simulation::now */
-              SELECT now
-                FROM clock",
-        );
-        let now = query.scalar().await.sql_context(CONTEXT)?;
-        let mut snapshot = Self { now, cut: Vec::new(), tables: Vec::new() };
+        let now = tx.now().await?;
+        let mut snapshot = Self { now, cut: Vec::new(), tables: Vec::new(), programs };
         let mut bytes = 0;
         for table in tables {
             let sql = table.select(live.engine(), sample.as_deref());
-            let rows: Vec<String> =
-                tx.query(sql).uncached().scalars().await.sql_context(CONTEXT)?;
+            let rows: Vec<String> = tx.query(sql).uncached().scalars().await?;
             if rows.len() == MAX_ROWS && !MAY_BE_CUT.contains(&table.name) {
                 snapshot.cut.push(table.name);
             }
@@ -193,12 +190,17 @@ impl Snapshot {
     pub(super) async fn write(&self, tx: &mut Tx) -> Result<()> {
         for TableRows { table, json } in self.tables.iter().filter(|rows| rows.json != "[]") {
             let query = tx.query(table.insert()).bind(json.as_str());
-            query.execute().await.sql_context(CONTEXT)?;
+            query.execute().await?;
         }
+        // The real components are private, so one worker stands in for all.
+        let sql = r"/* simulation::add_worker, simulation */
+            INSERT OR REPLACE INTO components (id, role, name, public_key, created_at, programs)
+            VALUES ('', 'worker', '', zeroblob(32), 0, $1)";
+        tx.query(sql).bind(Json(&self.programs)).execute().await?;
         // The copied owners already include these repositories, and those outside a sample.
         let sql = r"/* simulation::delete_usage_changes, simulation */
             DELETE FROM usage_changes";
-        tx.query(sql).execute().await.sql_context(CONTEXT)?;
+        tx.query(sql).execute().await?;
         Ok(())
     }
 }
@@ -212,7 +214,7 @@ async fn begin_read_only(db: &Database) -> Result<Tx> {
             begun.map(|transaction| Tx::Postgres(transaction, handle, None))
         }
     }
-    .sql_context(CONTEXT)
+    .sql_context("beginning a transaction")
 }
 
 /// Lists these tables without their derived columns. Views have no columns here.
@@ -228,7 +230,7 @@ async fn tables(scratch: &Database, names: &[&'static str]) -> Result<Vec<Table>
     let mut tables = Vec::new();
     for &name in names {
         let query = scratch.read(sql).bind(name);
-        let columns: Vec<Column> = query.fetch_all().await.sql_context(CONTEXT)?;
+        let columns: Vec<Column> = query.fetch_all().await?;
         if !columns.is_empty() {
             tables.push(Table { name, columns });
         }
@@ -243,15 +245,13 @@ pub async fn spread_repositories(
     on: Option<FileserverId>,
     count: i64,
 ) -> Result<Vec<RepositoryId>> {
-    let context = "sampling repositories";
     let (first, last): (Option<i64>, Option<i64>) = db
         .read(
             r"/* simulation::id_range */
               SELECT (SELECT min(id) FROM repositories), (SELECT max(id) FROM repositories)",
         )
         .fetch_one()
-        .await
-        .sql_context(context)?;
+        .await?;
     let Some((first, last)) = first.zip(last) else { return Ok(Vec::new()) };
     // IDs follow the clock, so an import leaves a dense run. Each point therefore takes several.
     let run = (count / 4).clamp(1, 4);
@@ -284,7 +284,7 @@ pub async fn spread_repositories(
         if let Some(fileserver) = on {
             query = query.bind(fileserver);
         }
-        let ids: Vec<RepositoryId> = query.scalars().await.sql_context(context)?;
+        let ids: Vec<RepositoryId> = query.scalars().await?;
         let Some(highest) = ids.last() else { break };
         after = highest.0 + 1;
         found.extend(ids);

@@ -9,12 +9,9 @@ use trued_model::checksum::Checksum;
 use trued_model::id::RepositoryId;
 use trued_model::{ByteSize, Timestamp};
 
-use crate::engine::transaction::{Tx, retry_conflicts};
-use crate::repositories::lock;
-use crate::{Database, DatabaseError, Result, SqlContext};
-
-/// Error context of the statements behind [`finish`].
-const RECORDING: &str = "recording a backup";
+use crate::engine::transaction::{Transactional, Tx, retry_conflicts};
+use crate::repository_lock::lock;
+use crate::{Database, DatabaseError, Result};
 
 /// A due backup, as read before the repository's content.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, sqlx_macros::FromRow)]
@@ -74,8 +71,7 @@ pub async fn publish_store(db: &Database, url: Option<&str>) -> Result<()> {
     )
     .bind(url)
     .execute()
-    .await
-    .sql_context("publishing the backup store")?;
+    .await?;
     Ok(())
 }
 
@@ -89,7 +85,6 @@ pub async fn store_url(db: &Database) -> Result<Option<String>> {
     )
     .scalar()
     .await
-    .sql_context("reading the backup store")
 }
 
 /// Makes a backup due although the version is unchanged, for example after an LFS upload.
@@ -99,7 +94,7 @@ pub(crate) async fn mark_changed(tx: &mut Tx, id: RepositoryId) -> Result<()> {
            SET backup_changes = backup_changes + 1,
                backup_due_since = COALESCE(backup_due_since, (SELECT now FROM clock))
          WHERE id = $1";
-    tx.query(sql).bind(id).execute().await.sql_context("marking a backup as due")?;
+    tx.query(sql).bind(id).execute().await?;
     Ok(())
 }
 
@@ -113,7 +108,7 @@ pub enum BackupKind {
 }
 
 /// Requests a backup without the usual delay.
-pub async fn request(db: &Database, id: RepositoryId, kind: BackupKind) -> Result<()> {
+pub async fn request(db: &dyn Transactional, id: RepositoryId, kind: BackupKind) -> Result<()> {
     let mut tx = Tx::begin(db).await?;
     request_in_tx(&mut tx, id, kind).await?;
     tx.commit().await
@@ -136,8 +131,7 @@ pub(crate) async fn request_in_tx(tx: &mut Tx, id: RepositoryId, kind: BackupKin
     .bind(id)
     .bind(kind == BackupKind::Full)
     .execute()
-    .await
-    .sql_context("requesting a backup")?;
+    .await?;
     Ok(())
 }
 
@@ -156,7 +150,6 @@ pub async fn pending(db: &Database, id: RepositoryId) -> Result<Option<PendingBa
     .bind(id)
     .fetch_optional()
     .await
-    .sql_context("checking whether a backup is due")
 }
 
 /// Returns the repository's chains, oldest first.
@@ -174,7 +167,6 @@ pub async fn chains(db: &Database, id: RepositoryId) -> Result<Vec<Chain>> {
     .bind(id)
     .fetch_all()
     .await
-    .sql_context("reading backup chains")
 }
 
 /// Returns a version after `after` at which `checksum` was authoritative, if there is one.
@@ -198,7 +190,6 @@ pub async fn later_version(
     .bind(checksum.sum.to_vec())
     .scalar()
     .await
-    .sql_context("looking up the version of a checksum")
 }
 
 /// Begins a transaction under the repository's lock. Rejects an attempt that is no longer running.
@@ -217,8 +208,7 @@ async fn begin_for_attempt(db: &Database, attempt: &Attempt, id: RepositoryId) -
         .bind(attempt.id)
         .bind(attempt.epoch)
         .scalar()
-        .await
-        .sql_context("checking an attempt's lease")?;
+        .await?;
     if !running {
         return Err(DatabaseError::Rejected("the attempt has lost its lease".to_owned()));
     }
@@ -274,8 +264,7 @@ async fn track_chain(tx: &mut Tx, pending: PendingBackup, chain: Timestamp) -> R
     .bind(chain)
     .bind(pending.read_at)
     .execute()
-    .await
-    .sql_context(RECORDING)?;
+    .await?;
     Ok(())
 }
 
@@ -302,8 +291,7 @@ async fn supersede_chains(
     .bind(current)
     .bind(pending.read_at)
     .execute()
-    .await
-    .sql_context(RECORDING)?;
+    .await?;
     Ok(())
 }
 
@@ -328,8 +316,7 @@ async fn record_point(tx: &mut Tx, pending: PendingBackup, point: WrittenPoint) 
     .bind(point.version)
     .bind(pending.read_at)
     .execute()
-    .await
-    .sql_context(RECORDING)?;
+    .await?;
     Ok(())
 }
 
@@ -343,8 +330,7 @@ async fn clear_tombstone(tx: &mut Tx, id: RepositoryId) -> Result<()> {
     )
     .bind(id)
     .execute()
-    .await
-    .sql_context(RECORDING)?;
+    .await?;
     Ok(())
 }
 
@@ -366,8 +352,7 @@ async fn clear_due(tx: &mut Tx, pending: PendingBackup) -> Result<()> {
     .bind(pending.due_since)
     .bind(pending.read_at)
     .execute()
-    .await
-    .sql_context(RECORDING)?;
+    .await?;
     Ok(())
 }
 
@@ -397,8 +382,7 @@ pub async fn record_verification(
     .bind(chain)
     .bind(error)
     .execute()
-    .await
-    .sql_context("recording a trial restore")?;
+    .await?;
     if error.is_some() {
         request_in_tx(&mut tx, id, BackupKind::Full).await?;
     }
@@ -429,8 +413,7 @@ pub async fn begin_expiry(
         )
         .bind(id)
         .optional_scalar()
-        .await
-        .sql_context("selecting an expired backup chain")?;
+        .await?;
     tx.commit().await?;
     Ok(chain)
 }
@@ -445,7 +428,6 @@ pub async fn finish_expiry(db: &Database, id: RepositoryId, chain: Timestamp) ->
     .bind(id)
     .bind(chain)
     .execute()
-    .await
-    .sql_context("deleting the record of a backup chain")?;
+    .await?;
     Ok(())
 }

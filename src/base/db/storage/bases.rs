@@ -11,7 +11,7 @@ use trued_model::id::{FileserverId, RepositoryId};
 
 use crate::engine::transaction::Tx;
 use crate::engine::values::Strings;
-use crate::{Database, Result, SqlContext};
+use crate::{Database, Result};
 
 /// Records the bases that the replicas of a new repository link. The caller has inserted them.
 pub(crate) async fn record(
@@ -22,28 +22,15 @@ pub(crate) async fn record(
     if bases.is_empty() {
         return Ok(());
     }
-    let sql = tx.engine().sql(
-        r"/* bases::record, sqlite */
-          UPDATE replicas
-             SET base_id = t.value->1->>'id',
-                 shared_bytes = t.value->1->>'bytes'
-            FROM json_each($2) t
-           WHERE replicas.repository_id = $1
-             AND replicas.fileserver_id = t.value->>0",
-        r"/* bases::record, postgres */
-          UPDATE replicas
-             SET base_id = t.value->1->>'id',
-                 shared_bytes = CAST(t.value->1->>'bytes' AS BIGINT)
-            FROM jsonb_array_elements($2) t (value)
-           WHERE replicas.repository_id = $1
-             AND replicas.fileserver_id = CAST(t.value->>0 AS BIGINT)",
-    );
-    tx.query(sql)
-        .bind(repository)
-        .bind(Json(bases))
-        .execute()
-        .await
-        .sql_context("recording the bases of replicas")?;
+    let sql = r"/* bases::record */
+        UPDATE replicas
+           SET base_id = t.value->1->>'id',
+               shared_bytes = CAST(t.value->1->>'bytes' AS BIGINT)
+          FROM {sqlite: json_each($2) t}
+               {postgres: jsonb_array_elements($2) t (value)}
+         WHERE replicas.repository_id = $1
+           AND replicas.fileserver_id = CAST(t.value->>0 AS BIGINT)";
+    tx.query(sql).bind(repository).bind(Json(bases)).execute().await?;
     Ok(())
 }
 
@@ -56,40 +43,23 @@ pub async fn holders(
     if bases.is_empty() {
         return Ok(holders);
     }
-    let sql = db.engine().sql(
-        r"/* bases::holders, sqlite */
-          SELECT base_id, fileserver_id
-            FROM fileserver_bases
-           WHERE base_id IN (SELECT value FROM json_each($1))
-           UNION
-          SELECT base_id, destination_id
-            FROM (SELECT a.destination_id,
-                         (SELECT r.base_id
-                            FROM replicas r
-                           WHERE r.repository_id = a.repository_id
-                             AND r.fileserver_id = a.source_id) AS base_id
-                    FROM attempts a
-                   WHERE a.step IN ('replicate', 'move', 'move-removed')) AS copies
-           WHERE base_id IN (SELECT value FROM json_each($1))",
-        r"/* bases::holders, postgres */
-          SELECT base_id, fileserver_id
-            FROM fileserver_bases
-           WHERE base_id = ANY($1)
-           UNION
-          SELECT base_id, destination_id
-            FROM (SELECT a.destination_id,
-                         (SELECT r.base_id
-                            FROM replicas r
-                           WHERE r.repository_id = a.repository_id
-                             AND r.fileserver_id = a.source_id) AS base_id
-                    FROM attempts a
-                   WHERE a.step IN ('replicate', 'move', 'move-removed')) AS copies
-           WHERE base_id = ANY($1)",
-    );
+    let sql = r"/* bases::holders */
+        SELECT base_id, fileserver_id
+          FROM fileserver_bases
+         WHERE base_id {IN $1}
+         UNION
+        SELECT base_id, destination_id
+          FROM (SELECT a.destination_id,
+                       (SELECT r.base_id
+                          FROM replicas r
+                         WHERE r.repository_id = a.repository_id
+                           AND r.fileserver_id = a.source_id) AS base_id
+                  FROM attempts a
+                 WHERE a.step IN ('replicate', 'move', 'move-removed')) AS copies
+         WHERE base_id {IN $1}";
     let ids = Strings(bases.iter().map(ToString::to_string).collect());
     let query = db.read(sql).bind(&ids);
-    let rows: Vec<(BaseId, FileserverId)> =
-        query.fetch_all().await.sql_context("finding the fileservers that store bases")?;
+    let rows: Vec<(BaseId, FileserverId)> = query.fetch_all().await?;
     for (base, fileserver) in rows {
         holders.entry(base).or_default().insert(fileserver);
     }
@@ -104,7 +74,6 @@ pub async fn links(db: &Database, base: BaseId) -> Result<BTreeMap<FileserverId,
             FROM fileserver_bases
            WHERE base_id = $1",
     );
-    let rows: Vec<(FileserverId, i64)> =
-        query.bind(base).fetch_all().await.sql_context("counting the links to a base")?;
+    let rows: Vec<(FileserverId, i64)> = query.bind(base).fetch_all().await?;
     Ok(rows.into_iter().collect())
 }

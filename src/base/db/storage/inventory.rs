@@ -10,8 +10,8 @@ use trued_model::id::{FileserverId, RepositoryId};
 
 use crate::engine::transaction::{Tx, retry_conflicts};
 use crate::engine::values::Ids;
-use crate::repositories::lock_all;
-use crate::{Database, Result, SqlContext, route_leases};
+use crate::repository_lock::lock_all;
+use crate::{Database, Result, route_leases};
 
 /// Repositories per transaction. A fileserver that lost all its data must not lock the whole fleet.
 const BATCH_SIZE: usize = 1_000;
@@ -41,7 +41,6 @@ pub async fn expected_repositories(
     .bind(limit)
     .scalars()
     .await
-    .sql_context("reading a fileserver's expected replicas")
 }
 
 /// Returns those of `ids` that have a replica in any state on the fileserver, or an import in
@@ -51,31 +50,16 @@ pub async fn known_repositories(
     fileserver: FileserverId,
     ids: &[RepositoryId],
 ) -> Result<Vec<RepositoryId>> {
-    let sql = db.engine().sql(
-        r"/* inventory::known, sqlite */
-          SELECT repository_id
-            FROM replicas
-           WHERE fileserver_id = $1 AND repository_id IN (SELECT value FROM json_each($2))
-           UNION
-          SELECT id
-            FROM imports
-           WHERE id IN (SELECT value FROM json_each($2))",
-        r"/* inventory::known, postgres */
-          SELECT repository_id
-            FROM replicas
-           WHERE fileserver_id = $1 AND repository_id = ANY($2)
-           UNION
-          SELECT id
-            FROM imports
-           WHERE id = ANY($2)",
-    );
+    let sql = r"/* inventory::known */
+        SELECT repository_id
+          FROM replicas
+         WHERE fileserver_id = $1 AND repository_id {IN $2}
+         UNION
+        SELECT id
+          FROM imports
+         WHERE id {IN $2}";
     let ids = Ids::of(ids);
-    db.read(sql)
-        .bind(fileserver)
-        .bind(&ids)
-        .scalars()
-        .await
-        .sql_context("looking up a fileserver's replicas")
+    db.read(sql).bind(fileserver).bind(&ids).scalars().await
 }
 
 /// Returns the replicas whose journalled version is ahead of the database with no open push to
@@ -85,37 +69,19 @@ pub async fn ahead_of_database(
     db: &Database,
     journalled: &[(RepositoryId, i64)],
 ) -> Result<Vec<(RepositoryId, i64)>> {
-    let sql = db.engine().sql(
-        r"/* inventory::ahead_of_database, sqlite */
-          SELECT p.id, s.value->>'version'
-            FROM json_each($1) AS s
-            JOIN repositories p ON p.id = s.value->>'id'
-           WHERE p.version < s.value->>'version'
-             AND p.removed_at IS NULL
-             AND NOT EXISTS (SELECT 1
-                               FROM pushes u
-                              WHERE u.repository_id = p.id
-                                AND u.state = 'open'
-                                AND s.value->>'version' = p.version + 1)
-           ORDER BY p.id",
-        r"/* inventory::ahead_of_database, postgres */
-          SELECT p.id, s.version
-            FROM jsonb_to_recordset($1) AS s (id BIGINT, version BIGINT)
-            JOIN repositories p ON p.id = s.id
-           WHERE p.version < s.version
-             AND p.removed_at IS NULL
-             AND NOT EXISTS (SELECT 1
-                               FROM pushes u
-                              WHERE u.repository_id = p.id
-                                AND u.state = 'open'
-                                AND s.version = p.version + 1)
-           ORDER BY p.id",
-    );
-    db.read(sql)
-        .bind(Json(version_rows(journalled)))
-        .fetch_all()
-        .await
-        .sql_context("checking for replicas ahead of the database")
+    let sql = r"/* inventory::ahead_of_database */
+        SELECT p.id, s.version
+          FROM {ROWS $1 AS s (id BIGINT, version BIGINT)}
+          JOIN repositories p ON p.id = s.id
+         WHERE p.version < s.version
+           AND p.removed_at IS NULL
+           AND NOT EXISTS (SELECT 1
+                             FROM pushes u
+                            WHERE u.repository_id = p.id
+                              AND u.state = 'open'
+                              AND s.version = p.version + 1)
+         ORDER BY p.id";
+    db.read(sql).bind(Json(version_rows(journalled))).fetch_all().await
 }
 
 /// Returns the in-sync replicas whose journalled version is behind the database. Either the disk
@@ -127,39 +93,24 @@ pub async fn rolled_back(
     fileserver: FileserverId,
     journalled: &[(RepositoryId, i64)],
 ) -> Result<Vec<RepositoryId>> {
-    let sql = db.engine().sql(
-        r"/* inventory::rolled_back, sqlite */
-          SELECT r.repository_id
-            FROM json_each($2) AS s
-           CROSS JOIN replicas r ON r.repository_id = s.value->>'id' AND r.fileserver_id = $1
-           WHERE r.in_sync
-             AND r.version > s.value->>'version'
-             AND NOT EXISTS (SELECT 1
-                               FROM pushes u
-                              WHERE u.repository_id = r.repository_id
-                                AND (u.closed_at IS NULL
-                                     OR u.closed_at > (SELECT now FROM clock) - $3))
-           ORDER BY r.repository_id",
-        r"/* inventory::rolled_back, postgres */
-          SELECT r.repository_id
-            FROM jsonb_to_recordset($2) AS s (id BIGINT, version BIGINT)
-            JOIN replicas r ON r.repository_id = s.id AND r.fileserver_id = $1
-           WHERE r.in_sync
-             AND r.version > s.version
-             AND NOT EXISTS (SELECT 1
-                               FROM pushes u
-                              WHERE u.repository_id = r.repository_id
-                                AND (u.closed_at IS NULL
-                                     OR u.closed_at > (SELECT now FROM clock) - $3))
-           ORDER BY r.repository_id",
-    );
+    let sql = r"/* inventory::rolled_back */
+        SELECT r.repository_id
+          FROM {ROWS $2 AS s (id BIGINT, version BIGINT)}
+          {sqlite: CROSS} JOIN replicas r ON r.repository_id = s.id AND r.fileserver_id = $1
+         WHERE r.in_sync
+           AND r.version > s.version
+           AND NOT EXISTS (SELECT 1
+                             FROM pushes u
+                            WHERE u.repository_id = r.repository_id
+                              AND (u.closed_at IS NULL
+                                   OR u.closed_at > (SELECT now FROM clock) - $3))
+         ORDER BY r.repository_id";
     db.read(sql)
         .bind(fileserver)
         .bind(Json(version_rows(journalled)))
         .bind(Millis::from(RECENT_PUSH))
         .scalars()
         .await
-        .sql_context("checking for rolled-back replicas")
 }
 
 /// Result of one inventory comparison.
@@ -237,34 +188,20 @@ async fn flag_missing(
     fileserver: FileserverId,
     chunk: &[(RepositoryId, i64)],
 ) -> Result<u64> {
-    let context = "flagging missing replicas";
     let ids = Ids(chunk.iter().map(|(id, _)| id.0).collect());
     let mut tx = Tx::begin(db).await?;
     lock_all(&mut tx, &ids).await?;
-    let sql = tx.engine().sql(
-        r"/* inventory::flag_missing, sqlite */
-          UPDATE replicas
-             SET checksum = NULL,
-                 checksum_key = NULL,
-                 in_sync = FALSE,
-                 out_of_sync_since = COALESCE(out_of_sync_since, (SELECT now FROM clock))
-           WHERE fileserver_id = $1
-             AND repository_id IN (SELECT value FROM json_each($2))
-             AND state IN ('live', 'leaving')
-             AND (in_sync OR checksum IS NOT NULL)",
-        r"/* inventory::flag_missing, postgres */
-          UPDATE replicas
-             SET checksum = NULL,
-                 checksum_key = NULL,
-                 in_sync = FALSE,
-                 out_of_sync_since = COALESCE(out_of_sync_since, (SELECT now FROM clock))
-           WHERE fileserver_id = $1
-             AND repository_id = ANY($2)
-             AND state IN ('live', 'leaving')
-             AND (in_sync OR checksum IS NOT NULL)",
-    );
-    let invalidated =
-        tx.query(sql).bind(fileserver).bind(&ids).execute().await.sql_context(context)?;
+    let sql = r"/* inventory::flag_missing */
+        UPDATE replicas
+           SET checksum = NULL,
+               checksum_key = NULL,
+               in_sync = FALSE,
+               out_of_sync_since = COALESCE(out_of_sync_since, (SELECT now FROM clock))
+         WHERE fileserver_id = $1
+           AND repository_id {IN $2}
+           AND state IN ('live', 'leaving')
+           AND (in_sync OR checksum IS NOT NULL)";
+    let invalidated = tx.query(sql).bind(fileserver).bind(&ids).execute().await?;
     let flags = flag(&mut tx, fileserver, "missing", chunk).await?;
     tx.commit().await?;
     Ok(invalidated + flags)
@@ -289,50 +226,25 @@ async fn flag(
     kind: &str,
     chunk: &[(RepositoryId, i64)],
 ) -> Result<u64> {
-    let sql = tx.engine().sql(
-        r"/* inventory::flag, sqlite */
-          INSERT INTO inventory_drift (repository_id, fileserver_id, found, generation, since)
-          SELECT r.repository_id, r.fileserver_id, $2,
-                 s.value->>'generation',
-                 (SELECT now FROM clock)
-            FROM json_each($3) AS s
-            JOIN replicas r ON r.repository_id = s.value->>'id' AND r.fileserver_id = $1
-           WHERE r.state IN ('live', 'leaving')
-              ON CONFLICT (repository_id, fileserver_id) DO UPDATE
-             SET found = excluded.found,
-                 generation = excluded.generation,
-                 since = CASE
-                           WHEN inventory_drift.found = excluded.found THEN inventory_drift.since
-                           ELSE excluded.since
-                         END
-           WHERE inventory_drift.found <> excluded.found
-              OR (excluded.found = 'changed' AND inventory_drift.generation < excluded.generation)",
-        r"/* inventory::flag, postgres */
-          INSERT INTO inventory_drift (repository_id, fileserver_id, found, generation, since)
-          SELECT r.repository_id, r.fileserver_id,
-                 CAST($2 AS TEXT),
-                 s.generation,
-                 (SELECT now FROM clock)
-            FROM jsonb_to_recordset($3) AS s (id BIGINT, generation BIGINT)
-            JOIN replicas r ON r.repository_id = s.id AND r.fileserver_id = $1
-           WHERE r.state IN ('live', 'leaving')
-              ON CONFLICT (repository_id, fileserver_id) DO UPDATE
-             SET found = excluded.found,
-                 generation = excluded.generation,
-                 since = CASE
-                           WHEN inventory_drift.found = excluded.found THEN inventory_drift.since
-                           ELSE excluded.since
-                         END
-           WHERE inventory_drift.found <> excluded.found
-              OR (excluded.found = 'changed' AND inventory_drift.generation < excluded.generation)",
-    );
-    tx.query(sql)
-        .bind(fileserver)
-        .bind(kind)
-        .bind(Json(generation_rows(chunk)))
-        .execute()
-        .await
-        .sql_context("flagging replicas")
+    let sql = r"/* inventory::flag */
+        INSERT INTO inventory_drift (repository_id, fileserver_id, found, generation, since)
+        SELECT r.repository_id, r.fileserver_id,
+               CAST($2 AS TEXT),
+               s.generation,
+               (SELECT now FROM clock)
+          FROM {ROWS $3 AS s (id BIGINT, generation BIGINT)}
+          JOIN replicas r ON r.repository_id = s.id AND r.fileserver_id = $1
+         WHERE r.state IN ('live', 'leaving')
+            ON CONFLICT (repository_id, fileserver_id) DO UPDATE
+           SET found = excluded.found,
+               generation = excluded.generation,
+               since = CASE
+                         WHEN inventory_drift.found = excluded.found THEN inventory_drift.since
+                         ELSE excluded.since
+                       END
+         WHERE inventory_drift.found <> excluded.found
+            OR (excluded.found = 'changed' AND inventory_drift.generation < excluded.generation)";
+    tx.query(sql).bind(fileserver).bind(kind).bind(Json(generation_rows(chunk))).execute().await
 }
 
 async fn flag_untracked(
@@ -340,40 +252,20 @@ async fn flag_untracked(
     fileserver: FileserverId,
     chunk: &[(RepositoryId, i64)],
 ) -> Result<u64> {
-    let sql = db.engine().sql(
-        r"/* inventory::flag_untracked, sqlite */
-          INSERT INTO inventory_drift (repository_id, fileserver_id, found, generation, since)
-          SELECT s.value->>'id', $1, 'untracked', s.value->>'generation', (SELECT now FROM clock)
-            FROM json_each($2) AS s
-           WHERE s.value->>'id' NOT IN (SELECT id FROM imports)
-             AND NOT EXISTS (SELECT 1
-                               FROM replicas r
-                              WHERE r.repository_id = s.value->>'id' AND r.fileserver_id = $1)
-              ON CONFLICT (repository_id, fileserver_id) DO UPDATE
-             SET found = excluded.found,
-                 generation = excluded.generation,
-                 since = excluded.since
-           WHERE inventory_drift.found <> excluded.found",
-        r"/* inventory::flag_untracked, postgres */
-          INSERT INTO inventory_drift (repository_id, fileserver_id, found, generation, since)
-          SELECT s.id, $1, 'untracked', s.generation, (SELECT now FROM clock)
-            FROM jsonb_to_recordset($2) AS s (id BIGINT, generation BIGINT)
-           WHERE s.id NOT IN (SELECT id FROM imports)
-             AND NOT EXISTS (SELECT 1
-                               FROM replicas r
-                              WHERE r.repository_id = s.id AND r.fileserver_id = $1)
-              ON CONFLICT (repository_id, fileserver_id) DO UPDATE
-             SET found = excluded.found,
-                 generation = excluded.generation,
-                 since = excluded.since
-           WHERE inventory_drift.found <> excluded.found",
-    );
-    db.write(sql)
-        .bind(fileserver)
-        .bind(Json(generation_rows(chunk)))
-        .execute()
-        .await
-        .sql_context("flagging untracked replicas")
+    let sql = r"/* inventory::flag_untracked */
+        INSERT INTO inventory_drift (repository_id, fileserver_id, found, generation, since)
+        SELECT s.id, $1, 'untracked', s.generation, (SELECT now FROM clock)
+          FROM {ROWS $2 AS s (id BIGINT, generation BIGINT)}
+         WHERE s.id NOT IN (SELECT id FROM imports)
+           AND NOT EXISTS (SELECT 1
+                             FROM replicas r
+                            WHERE r.repository_id = s.id AND r.fileserver_id = $1)
+            ON CONFLICT (repository_id, fileserver_id) DO UPDATE
+           SET found = excluded.found,
+               generation = excluded.generation,
+               since = excluded.since
+         WHERE inventory_drift.found <> excluded.found";
+    db.write(sql).bind(fileserver).bind(Json(generation_rows(chunk))).execute().await
 }
 
 /// Returns once the routing map has no route that predates the new rows.
@@ -382,30 +274,15 @@ async fn record_replicas_ahead(
     fileserver: FileserverId,
     chunk: &[(RepositoryId, i64)],
 ) -> Result<u64> {
-    let sql = db.engine().sql(
-        r"/* inventory::record_replicas_ahead, sqlite */
-          INSERT INTO replicas_ahead (repository_id, fileserver_id, version, since)
-          SELECT s.value->>'id', $1, s.value->>'version', (SELECT now FROM clock)
-            FROM json_each($2) AS s
-           WHERE true
-              ON CONFLICT (repository_id, fileserver_id) DO UPDATE
-             SET version = excluded.version
-           WHERE replicas_ahead.version <> excluded.version",
-        r"/* inventory::record_replicas_ahead, postgres */
-          INSERT INTO replicas_ahead (repository_id, fileserver_id, version, since)
-          SELECT s.id, $1, s.version, (SELECT now FROM clock)
-            FROM jsonb_to_recordset($2) AS s (id BIGINT, version BIGINT)
-              ON CONFLICT (repository_id, fileserver_id) DO UPDATE
-             SET version = excluded.version
-           WHERE replicas_ahead.version <> excluded.version",
-    );
-    let rows = db
-        .write(sql)
-        .bind(fileserver)
-        .bind(Json(version_rows(chunk)))
-        .execute()
-        .await
-        .sql_context("flagging replicas ahead of the database")?;
+    let sql = r"/* inventory::record_replicas_ahead */
+        INSERT INTO replicas_ahead (repository_id, fileserver_id, version, since)
+        SELECT s.id, $1, s.version, (SELECT now FROM clock)
+          FROM {ROWS $2 AS s (id BIGINT, version BIGINT)}
+         WHERE true
+            ON CONFLICT (repository_id, fileserver_id) DO UPDATE
+           SET version = excluded.version
+         WHERE replicas_ahead.version <> excluded.version";
+    let rows = db.write(sql).bind(fileserver).bind(Json(version_rows(chunk))).execute().await?;
     let waits = chunk.iter().map(|&(id, _)| route_leases::wait_for_outdated_batched(db, id));
     join_all(waits).await;
     Ok(rows)
@@ -414,51 +291,24 @@ async fn record_replicas_ahead(
 /// Deletes the `replicas_ahead` rows of these replicas if the database has caught up or the
 /// repository no longer exists.
 async fn clear_replicas_ahead(db: &Database, fileserver: FileserverId, ids: &Ids) -> Result<u64> {
-    let sql = db.engine().sql(
-        r"/* inventory::clear_replicas_ahead, sqlite */
-          DELETE FROM replicas_ahead
-           WHERE fileserver_id = $1
-             AND repository_id IN (SELECT value FROM json_each($2))
-             AND version <= COALESCE((SELECT p.version
-                                        FROM repositories p
-                                       WHERE p.id = replicas_ahead.repository_id),
-                                     version)",
-        r"/* inventory::clear_replicas_ahead, postgres */
-          DELETE FROM replicas_ahead
-           WHERE fileserver_id = $1
-             AND repository_id = ANY($2)
-             AND version <= COALESCE((SELECT p.version
-                                        FROM repositories p
-                                       WHERE p.id = replicas_ahead.repository_id),
-                                     version)",
-    );
-    db.write(sql)
-        .bind(fileserver)
-        .bind(ids)
-        .execute()
-        .await
-        .sql_context("clearing flags of replicas ahead of the database")
+    let sql = r"/* inventory::clear_replicas_ahead */
+        DELETE FROM replicas_ahead
+         WHERE fileserver_id = $1
+           AND repository_id {IN $2}
+           AND version <= COALESCE((SELECT p.version
+                                      FROM repositories p
+                                     WHERE p.id = replicas_ahead.repository_id),
+                                   version)";
+    db.write(sql).bind(fileserver).bind(ids).execute().await
 }
 
 async fn clear_flags(db: &Database, fileserver: FileserverId, ids: &Ids) -> Result<u64> {
-    let sql = db.engine().sql(
-        r"/* inventory::clear_flags, sqlite */
-          DELETE FROM inventory_drift
-           WHERE fileserver_id = $1
-             AND repository_id IN (SELECT value FROM json_each($2))
-             AND found IN ('missing', 'untracked')",
-        r"/* inventory::clear_flags, postgres */
-          DELETE FROM inventory_drift
-           WHERE fileserver_id = $1
-             AND repository_id = ANY($2)
-             AND found IN ('missing', 'untracked')",
-    );
-    db.write(sql)
-        .bind(fileserver)
-        .bind(ids)
-        .execute()
-        .await
-        .sql_context("clearing flags of consistent replicas")
+    let sql = r"/* inventory::clear_flags */
+        DELETE FROM inventory_drift
+         WHERE fileserver_id = $1
+           AND repository_id {IN $2}
+           AND found IN ('missing', 'untracked')";
+    db.write(sql).bind(fileserver).bind(ids).execute().await
 }
 
 /// Flags a replica as changed because an RPC failed in a way that suggests corruption. Uses the
@@ -483,8 +333,7 @@ pub async fn request_verification(
     .bind(repository)
     .bind(fileserver)
     .execute()
-    .await
-    .sql_context("flagging a replica for verification")?;
+    .await?;
     Ok(())
 }
 
@@ -506,8 +355,7 @@ pub async fn mark_unverified(
     .bind(repository)
     .bind(fileserver)
     .execute()
-    .await
-    .sql_context("marking a replica as unverified")?;
+    .await?;
     Ok(())
 }
 
@@ -528,5 +376,4 @@ pub async fn count_unknown(db: &Database) -> Result<Vec<(String, i64)>> {
     )
     .fetch_all()
     .await
-    .sql_context("counting replicas of unknown repositories")
 }

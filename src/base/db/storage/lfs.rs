@@ -8,10 +8,11 @@ use trued_model::id::RepositoryId;
 use trued_model::lfs::LfsState;
 use trued_model::{ByteSize, Timestamp};
 
-use crate::engine::transaction::{Tx, retry_conflicts};
+use super::backups;
+use crate::engine::transaction::{Transactional, Tx, retry_conflicts};
 use crate::engine::values::Strings;
-use crate::repositories::lock;
-use crate::{Database, Result, SqlContext, backups};
+use crate::repository_lock::lock;
+use crate::{Database, Result};
 
 /// A row of `lfs_objects`.
 #[derive(Debug, Clone, PartialEq, Eq, sqlx_macros::FromRow)]
@@ -40,24 +41,18 @@ pub async fn publish_store(db: &Database, url: Option<&str>) -> Result<()> {
         UPDATE fleet_settings
            SET lfs_store = $1, lfs_suspect_since = (SELECT now FROM clock)
          WHERE lfs_store IS DISTINCT FROM CAST($1 AS TEXT)";
-    db.write(sql).bind(url).execute().await.sql_context("publishing the LFS store")?;
+    db.write(sql).bind(url).execute().await?;
     Ok(())
 }
 
 /// Returns the records of those `oids` that have one, in no particular order.
 pub async fn find(db: &Database, id: RepositoryId, oids: Vec<String>) -> Result<Vec<LfsRecord>> {
-    let sql = db.engine().sql(
-        r"/* lfs::find, sqlite */
-          SELECT oid, bytes, state, checked_at
-            FROM lfs_objects
-           WHERE repository_id = $1 AND oid IN (SELECT value FROM json_each($2))",
-        r"/* lfs::find, postgres */
-          SELECT oid, bytes, state, checked_at
-            FROM lfs_objects
-           WHERE repository_id = $1 AND oid = ANY($2)",
-    );
+    let sql = r"/* lfs::find */
+        SELECT oid, bytes, state, checked_at
+          FROM lfs_objects
+         WHERE repository_id = $1 AND oid {IN $2}";
     let oids = Strings(oids);
-    db.read(sql).bind(id).bind(&oids).fetch_all().await.sql_context("looking up LFS objects")
+    db.read(sql).bind(id).bind(&oids).fetch_all().await
 }
 
 /// Returns up to `limit` of a repository's records, in the order of their IDs, starting after
@@ -74,13 +69,7 @@ pub async fn page(
          WHERE repository_id = $1 AND oid > $2
          ORDER BY oid
          LIMIT $3";
-    db.read(sql)
-        .bind(id)
-        .bind(after)
-        .bind(limit)
-        .fetch_all()
-        .await
-        .sql_context("listing LFS objects")
+    db.read(sql).bind(id).bind(after).bind(limit).fetch_all().await
 }
 
 /// Returns up to `limit` of a repository's records in `state`, least recently checked first.
@@ -96,13 +85,7 @@ pub async fn oldest(
          WHERE repository_id = $1 AND state = $2
          ORDER BY checked_at
          LIMIT $3";
-    db.read(sql)
-        .bind(id)
-        .bind(state)
-        .bind(limit)
-        .fetch_all()
-        .await
-        .sql_context("selecting LFS objects")
+    db.read(sql).bind(id).bind(state).bind(limit).fetch_all().await
 }
 
 /// Records that the LFS store has an intact copy, and makes a backup due. Returns `false` if the
@@ -135,14 +118,7 @@ async fn try_record_stored(
                          ELSE 'intact'
                        END
         RETURNING state = 'intact'";
-    let is_intact = tx
-        .query(sql)
-        .bind(id)
-        .bind(oid)
-        .bind(size)
-        .scalar()
-        .await
-        .sql_context("recording an LFS object")?;
+    let is_intact = tx.query(sql).bind(id).bind(oid).bind(size).scalar().await?;
     tx.commit().await?;
     Ok(is_intact)
 }
@@ -155,11 +131,7 @@ async fn mark_changed(tx: &mut Tx, id: RepositoryId) -> Result<()> {
         UPDATE repositories
            SET lfs_verified_at = (SELECT now FROM clock)
          WHERE id = $1 AND lfs_verified_at IS NULL";
-    tx.query(sql)
-        .bind(id)
-        .execute()
-        .await
-        .sql_context("scheduling the comparison of LFS objects")?;
+    tx.query(sql).bind(id).execute().await?;
     Ok(())
 }
 
@@ -179,13 +151,7 @@ pub async fn record_unchecked(
     let mut tx = Tx::begin(db).await?;
     mark_changed(&mut tx, id).await?;
     for LfsRecord { oid, size, .. } in records {
-        tx.query(sql)
-            .bind(id)
-            .bind(oid)
-            .bind(size)
-            .execute()
-            .await
-            .sql_context("recording an LFS object")?;
+        tx.query(sql).bind(id).bind(oid).bind(size).execute().await?;
     }
     tx.commit().await
 }
@@ -203,31 +169,16 @@ pub(crate) async fn copy_records(
         return Ok(true);
     }
     // `|| ''` hides the indexes on the state, so each row is found by its primary key.
-    let sql = tx.engine().sql(
-        r"/* lfs::copy_records, sqlite */
-          INSERT INTO lfs_objects (repository_id, oid, bytes, state, checked_at)
-          SELECT $1, oid, bytes, state, checked_at
-            FROM lfs_objects
-           WHERE repository_id = $2
-             AND oid IN (SELECT value FROM json_each($3))
-             AND state || '' = 'intact'",
-        r"/* lfs::copy_records, postgres */
-          INSERT INTO lfs_objects (repository_id, oid, bytes, state, checked_at)
-          SELECT $1, oid, bytes, state, checked_at
-            FROM lfs_objects
-           WHERE repository_id = $2
-             AND oid = ANY($3)
-             AND state || '' = 'intact'",
-    );
+    let sql = r"/* lfs::copy_records */
+        INSERT INTO lfs_objects (repository_id, oid, bytes, state, checked_at)
+        SELECT $1, oid, bytes, state, checked_at
+          FROM lfs_objects
+         WHERE repository_id = $2
+           AND oid {IN $3}
+           AND state || '' = 'intact'";
     for batch in oids.chunks(BATCH_SIZE) {
-        let copied = tx
-            .query(sql)
-            .bind(fork)
-            .bind(source)
-            .bind(Strings(batch.to_vec()))
-            .execute()
-            .await
-            .sql_context("recording the LFS objects of a fork")?;
+        let copied =
+            tx.query(sql).bind(fork).bind(source).bind(Strings(batch.to_vec())).execute().await?;
         if copied != batch.len() as u64 {
             return Ok(false);
         }
@@ -243,7 +194,6 @@ pub async fn record_states(
     id: RepositoryId,
     changes: &[(&LfsRecord, LfsState)],
 ) -> Result<()> {
-    let context = "recording the state of an LFS object";
     // `|| ''` and `+ 0` hide the indexes on these columns, so the row is found by its primary key.
     let update = r"/* lfs::record_state */
         UPDATE lfs_objects
@@ -276,20 +226,19 @@ pub async fn record_states(
             .bind(record.checked_at)
             .bind(state)
             .execute()
-            .await
-            .sql_context(context)?;
+            .await?;
         if written > 0 && *state == LfsState::Missing {
             found_loss = true;
         }
     }
     if found_loss {
-        tx.query(suspect_store).bind(id).execute().await.sql_context(context)?;
+        tx.query(suspect_store).bind(id).execute().await?;
     }
     tx.commit().await
 }
 
 /// Writes tombstones. A repair then deletes the copies.
-pub async fn purge(db: &Database, id: RepositoryId, oids: &[String]) -> Result<()> {
+pub async fn purge(db: &dyn Transactional, id: RepositoryId, oids: &[String]) -> Result<()> {
     let sql = r"/* lfs::purge */
         INSERT INTO lfs_objects (repository_id, oid, bytes, state, checked_at)
         VALUES ($1, $2, 0, 'purging', (SELECT now FROM clock))
@@ -298,7 +247,7 @@ pub async fn purge(db: &Database, id: RepositoryId, oids: &[String]) -> Result<(
     let mut tx = Tx::begin(db).await?;
     mark_changed(&mut tx, id).await?;
     for oid in oids {
-        tx.query(sql).bind(id).bind(oid).execute().await.sql_context("purging an LFS object")?;
+        tx.query(sql).bind(id).bind(oid).execute().await?;
     }
     tx.commit().await
 }
@@ -315,11 +264,7 @@ pub async fn record_comparison(db: &Database, id: RepositoryId) -> Result<()> {
     let mut tx = Tx::begin(db).await?;
     // Without the lock, the update could miss a repository's first object.
     lock(&mut tx, id).await?;
-    tx.query(sql)
-        .bind(id)
-        .execute()
-        .await
-        .sql_context("recording the comparison of LFS objects")?;
+    tx.query(sql).bind(id).execute().await?;
     tx.commit().await
 }
 
@@ -335,7 +280,7 @@ pub(crate) async fn request_scrub(tx: &mut Tx, id: RepositoryId) -> Result<()> {
              SET checked_at = 0
            WHERE repository_id = $1 AND state = 'intact'",
     ] {
-        tx.query(sql).bind(id).execute().await.sql_context("requesting a scrub of LFS objects")?;
+        tx.query(sql).bind(id).execute().await?;
     }
     Ok(())
 }
@@ -352,10 +297,5 @@ pub async fn reported_repositories(db: &Database, goal: &str, limit: usize) -> R
                  LIMIT $2) n
           JOIN repositories p ON p.id = n.repository_id
          ORDER BY p.name";
-    db.read(sql)
-        .bind(goal)
-        .bind(limit)
-        .scalars()
-        .await
-        .sql_context("reading the repositories with lost LFS objects")
+    db.read(sql).bind(goal).bind(limit).scalars().await
 }

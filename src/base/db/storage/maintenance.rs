@@ -1,14 +1,15 @@
 //! Records maintenance results for replicas: object corruption and pack statistics.
 //!
 //! Corruption applies at every version, so it is recorded regardless of concurrent pushes. A
-//! corrupt replica gets no checksum (see [`record`](crate::replicas::record)) until it is rebuilt.
+//! corrupt replica gets no checksum (see [`record`](super::replicas::record)) until it is rebuilt.
 
 use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::{ByteSize, Millis};
 
+use super::guards::{WriteOutcome, lock_and_check};
 use crate::engine::transaction::{Tx, retry_conflicts};
-use crate::replicas::{PackStats, WriteOutcome, lock_and_check};
-use crate::{Database, Result, SqlContext};
+use crate::storage::replicas::{CLEAR_FLAGS, PackStats};
+use crate::{Database, Result};
 
 /// Returns the time since a replica's last scrub, or since its last change of state if it has had
 /// none. Returns `None` if an operator has requested a scrub.
@@ -29,7 +30,6 @@ pub async fn scrub_period(
     .bind(fileserver)
     .optional_scalar()
     .await
-    .sql_context("reading the time since a scrub")
 }
 
 /// Records that a scrub found no corruption.
@@ -78,12 +78,7 @@ async fn update_replica(
         return Ok(rejection);
     }
 
-    tx.query(sql)
-        .bind(repository)
-        .bind(fileserver)
-        .execute()
-        .await
-        .sql_context("recording a maintenance result")?;
+    tx.query(sql).bind(repository).bind(fileserver).execute().await?;
     tx.commit().await?;
     Ok(WriteOutcome::Written)
 }
@@ -112,7 +107,6 @@ async fn try_record_corruption(
     message: &str,
     generation: i64,
 ) -> Result<WriteOutcome> {
-    let context = "recording a corrupt replica";
     let mut tx = Tx::begin(db).await?;
     if let Err(rejection) = lock_and_check(&mut tx, repository, None, epoch).await? {
         return Ok(rejection);
@@ -136,23 +130,9 @@ async fn try_record_corruption(
     .bind(fileserver)
     .bind(message)
     .execute()
-    .await
-    .sql_context(context)?;
+    .await?;
 
-    tx.query(
-        r"/* maintenance::clear_flags */
-          DELETE FROM inventory_drift
-           WHERE repository_id = $1
-             AND fileserver_id = $2
-             AND found IN ('changed', 'missing')
-             AND generation <= $3",
-    )
-    .bind(repository)
-    .bind(fileserver)
-    .bind(generation)
-    .execute()
-    .await
-    .sql_context(context)?;
+    tx.query(CLEAR_FLAGS).bind(repository).bind(fileserver).bind(generation).execute().await?;
     tx.commit().await?;
     Ok(WriteOutcome::Written)
 }
@@ -205,8 +185,7 @@ async fn try_record_pack_stats(
     .bind(stats.base.map(|base| base.id))
     .bind(stats.base.map_or(ByteSize::ZERO, |base| base.bytes))
     .execute()
-    .await
-    .sql_context("recording pack statistics")?;
+    .await?;
     lower_repository_size(&mut tx, repository).await?;
     tx.commit().await?;
     Ok(WriteOutcome::Written)
@@ -227,7 +206,7 @@ async fn lower_repository_size(tx: &mut Tx, repository: RepositoryId) -> Result<
                   JOIN repositories p ON p.id = r.repository_id
                  WHERE r.repository_id = $1 AND r.in_sync) AS largest
          WHERE id = $1 AND largest.bytes < repositories.bytes";
-    tx.query(sql).bind(repository).execute().await.sql_context("recording a repository's size")?;
+    tx.query(sql).bind(repository).execute().await?;
     Ok(())
 }
 
@@ -248,8 +227,7 @@ pub async fn raise_epoch(
         .bind(repository)
         .bind(observed_epoch)
         .execute()
-        .await
-        .sql_context("raising a repair epoch")?;
+        .await?;
     Ok(raised > 0)
 }
 
@@ -265,5 +243,4 @@ pub async fn locks_removed(db: &Database) -> Result<Vec<(String, i64)>> {
     )
     .fetch_all()
     .await
-    .sql_context("reading stale lock counts")
 }

@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use trued_model::id::RepositoryId;
+use trued_model::mirror::RefPatterns;
 use trued_model::{Millis, Timestamp};
 
-use crate::engine::transaction::Tx;
-use crate::{Database, Result, SqlContext};
+use crate::engine::transaction::{Transactional, Tx};
+use crate::{Database, Result};
 
 /// A mirror, without its credentials.
 #[derive(Debug, Clone, PartialEq, Eq, sqlx_macros::FromRow)]
@@ -14,8 +15,7 @@ pub struct Mirror {
     pub repository_id: RepositoryId,
     pub name: String,
     pub url: String,
-    /// Patterns of the mirrored refs, separated by spaces.
-    pub refs: String,
+    pub refs: RefPatterns,
     pub interval_ms: Millis,
     pub due_at: Timestamp,
     /// Raised by each change and each requested pull.
@@ -39,8 +39,7 @@ pub struct Mirror {
 pub struct MirrorSettings<'a> {
     /// Upstream URL, without credentials.
     pub url: &'a str,
-    /// Patterns of the mirrored refs, separated by spaces.
-    pub refs: &'a str,
+    pub refs: &'a RefPatterns,
     pub interval: Duration,
     /// The serialized credentials, or `None` to keep the stored ones.
     pub credentials: Option<&'a str>,
@@ -63,7 +62,6 @@ pub async fn by_id(db: &Database, id: RepositoryId) -> Result<Option<Mirror>> {
     .bind(id)
     .fetch_optional()
     .await
-    .sql_context("reading a mirror")
 }
 
 /// Returns up to `limit` mirrors with repository IDs above `after`, ordered by ID.
@@ -86,7 +84,6 @@ pub async fn page(db: &Database, after: RepositoryId, limit: i64) -> Result<Vec<
     .bind(limit)
     .fetch_all()
     .await
-    .sql_context("listing mirrors")
 }
 
 /// Returns the message with which client writes are refused, or `None` if the repository is not a
@@ -114,12 +111,14 @@ pub async fn credentials(db: &Database, mirror: &Mirror) -> Result<Option<String
     .bind(&mirror.url)
     .optional_scalar()
     .await
-    .sql_context("reading a mirror's credentials")
 }
 
 /// Makes a repository a mirror or changes its settings. A pull is due at once.
-pub async fn set(db: &Database, id: RepositoryId, settings: MirrorSettings<'_>) -> Result<()> {
-    let context = "saving a mirror";
+pub async fn set(
+    db: &dyn Transactional,
+    id: RepositoryId,
+    settings: MirrorSettings<'_>,
+) -> Result<()> {
     let mut tx = Tx::begin(db).await?;
     tx.query(
         r"/* mirrors::set */
@@ -137,11 +136,10 @@ pub async fn set(db: &Database, id: RepositoryId, settings: MirrorSettings<'_>) 
     )
     .bind(id)
     .bind(settings.url)
-    .bind(settings.refs)
+    .bind(settings.refs.as_str())
     .bind(Millis::from(settings.interval))
     .execute()
-    .await
-    .sql_context(context)?;
+    .await?;
 
     if let Some(credentials) = settings.credentials {
         tx.query(
@@ -154,8 +152,7 @@ pub async fn set(db: &Database, id: RepositoryId, settings: MirrorSettings<'_>) 
         .bind(id)
         .bind(credentials)
         .execute()
-        .await
-        .sql_context(context)?;
+        .await?;
     }
     tx.commit().await
 }
@@ -173,13 +170,12 @@ pub async fn request_pull(db: &Database, id: RepositoryId) -> Result<()> {
     )
     .bind(id)
     .execute()
-    .await
-    .sql_context("requesting a pull")?;
+    .await?;
     tx.commit().await
 }
 
 /// Stops mirroring and deletes the credentials.
-pub async fn remove(db: &Database, id: RepositoryId) -> Result<()> {
+pub async fn remove(db: &dyn Transactional, id: RepositoryId) -> Result<()> {
     let mut tx = Tx::begin(db).await?;
     tx.query(
         r"/* mirrors::remove */
@@ -188,8 +184,7 @@ pub async fn remove(db: &Database, id: RepositoryId) -> Result<()> {
     )
     .bind(id)
     .execute()
-    .await
-    .sql_context("removing a mirror")?;
+    .await?;
     tx.commit().await
 }
 
@@ -213,8 +208,7 @@ pub async fn record_pull(db: &Database, mirror: &Mirror) -> Result<()> {
     .bind(mirror.generation)
     .bind(mirror.created_at)
     .execute()
-    .await
-    .sql_context("recording a pull")?;
+    .await?;
     Ok(())
 }
 
@@ -229,8 +223,7 @@ pub async fn set_lfs_warning(db: &Database, id: RepositoryId, text: Option<&str>
     .bind(id)
     .bind(text)
     .execute()
-    .await
-    .sql_context("recording missing LFS objects")?;
+    .await?;
     Ok(())
 }
 
@@ -245,7 +238,6 @@ pub async fn record_error(db: &Database, id: RepositoryId, error: &str) -> Resul
     .bind(id)
     .bind(error)
     .execute()
-    .await
-    .sql_context("recording a failed pull")?;
+    .await?;
     Ok(())
 }

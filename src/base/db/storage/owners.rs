@@ -8,18 +8,17 @@ use trued_model::ByteSize;
 
 use crate::engine::transaction::{Tx, retry_conflicts};
 use crate::engine::values::Ids;
-use crate::{Database, Engine, Result, SqlContext};
+use crate::{Database, Result};
 
 /// The most changes that one call folds. On SQLite, pushes wait for its transaction.
 const BATCH_SIZE: i64 = 10_000;
-const CONTEXT: &str = "updating the usage of owners";
 
 /// Adds the oldest changes to their owners. Returns whether there were any.
 pub async fn fold_changes(db: &Database) -> Result<bool> {
     // An idle fleet needs no write transaction.
     let sql = r"/* owners::has_changes */
         SELECT EXISTS (SELECT 1 FROM usage_changes)";
-    let has_changes: bool = db.read(sql).scalar().await.sql_context(CONTEXT)?;
+    let has_changes: bool = db.read(sql).scalar().await?;
     if has_changes {
         retry_conflicts(|| try_fold(db)).await?;
     }
@@ -33,7 +32,7 @@ async fn try_fold(db: &Database) -> Result<()> {
         UPDATE counters
            SET value = value
          WHERE name = 'owners'";
-    tx.query(lock).execute().await.sql_context(CONTEXT)?;
+    tx.query(lock).execute().await?;
 
     // A range of IDs would not do: a change with a lower ID may commit between two statements.
     let oldest = r"/* owners::oldest_changes */
@@ -41,97 +40,53 @@ async fn try_fold(db: &Database) -> Result<()> {
           FROM usage_changes
          ORDER BY id
          LIMIT $1";
-    let ids = Ids(tx.query(oldest).bind(BATCH_SIZE).scalars().await.sql_context(CONTEXT)?);
-    for sql in fold_statements(tx.engine()) {
+    let ids = Ids(tx.query(oldest).bind(BATCH_SIZE).scalars().await?);
+    for sql in FOLD_STATEMENTS {
         // The tables may have been tiny when a cached plan was made.
-        tx.query(sql).bind(&ids).uncached().execute().await.sql_context(CONTEXT)?;
+        tx.query(sql).bind(&ids).uncached().execute().await?;
     }
     tx.commit().await
 }
 
 /// Statements that add the changes with the IDs `$1`, and delete them and the owners left empty.
-const fn fold_statements(engine: Engine) -> [&'static str; 3] {
-    [
-        engine.sql(
-            r"/* owners::add_changes, sqlite */
-              INSERT INTO owners
-                     (owner, repositories, git_bytes, lfs_bytes, shared_bytes, grown_since,
-                      grown_bytes, last_day_bytes)
-              SELECT owner, sum(repositories), sum(git_bytes), sum(lfs_bytes), sum(shared_bytes),
-                     (SELECT (now / 86400000 - 1) * 86400000 FROM clock),
-                     sum(git_bytes + lfs_bytes), sum(git_bytes + lfs_bytes)
-                FROM usage_changes
-               WHERE id IN (SELECT value FROM json_each($1))
-               GROUP BY owner
-                  ON CONFLICT (owner) DO UPDATE
-                 SET repositories = owners.repositories + excluded.repositories,
-                     git_bytes = owners.git_bytes + excluded.git_bytes,
-                     lfs_bytes = owners.lfs_bytes + excluded.lfs_bytes,
-                     shared_bytes = owners.shared_bytes + excluded.shared_bytes,
-                     grown_since = excluded.grown_since,
-                     grown_bytes = excluded.grown_bytes
-                                   + CASE excluded.grown_since - owners.grown_since
-                                       WHEN 0 THEN owners.grown_bytes
-                                       WHEN 86400000 THEN owners.last_day_bytes
-                                       ELSE 0
-                                     END,
-                     last_day_bytes = excluded.last_day_bytes
-                                      + CASE excluded.grown_since - owners.grown_since
-                                          WHEN 0 THEN owners.last_day_bytes
-                                          ELSE 0
-                                        END",
-            r"/* owners::add_changes, postgres */
-              INSERT INTO owners
-                     (owner, repositories, git_bytes, lfs_bytes, shared_bytes, grown_since,
-                      grown_bytes, last_day_bytes)
-              SELECT owner, sum(repositories), sum(git_bytes), sum(lfs_bytes), sum(shared_bytes),
-                     (SELECT (now / 86400000 - 1) * 86400000 FROM clock),
-                     sum(git_bytes + lfs_bytes), sum(git_bytes + lfs_bytes)
-                FROM usage_changes
-               WHERE id = ANY($1)
-               GROUP BY owner
-                  ON CONFLICT (owner) DO UPDATE
-                 SET repositories = owners.repositories + excluded.repositories,
-                     git_bytes = owners.git_bytes + excluded.git_bytes,
-                     lfs_bytes = owners.lfs_bytes + excluded.lfs_bytes,
-                     shared_bytes = owners.shared_bytes + excluded.shared_bytes,
-                     grown_since = excluded.grown_since,
-                     grown_bytes = excluded.grown_bytes
-                                   + CASE excluded.grown_since - owners.grown_since
-                                       WHEN 0 THEN owners.grown_bytes
-                                       WHEN 86400000 THEN owners.last_day_bytes
-                                       ELSE 0
-                                     END,
-                     last_day_bytes = excluded.last_day_bytes
-                                      + CASE excluded.grown_since - owners.grown_since
-                                          WHEN 0 THEN owners.last_day_bytes
-                                          ELSE 0
-                                        END",
-        ),
-        engine.sql(
-            r"/* owners::delete_empty, sqlite */
-              DELETE FROM owners
-               WHERE owner IN (SELECT owner
-                                 FROM usage_changes
-                                WHERE id IN (SELECT value FROM json_each($1)))
-                 AND repositories = 0 AND git_bytes = 0 AND lfs_bytes = 0 AND shared_bytes = 0",
-            r"/* owners::delete_empty, postgres */
-              DELETE FROM owners
-               WHERE owner IN (SELECT owner
-                                 FROM usage_changes
-                                WHERE id = ANY($1))
-                 AND repositories = 0 AND git_bytes = 0 AND lfs_bytes = 0 AND shared_bytes = 0",
-        ),
-        engine.sql(
-            r"/* owners::delete_changes, sqlite */
-              DELETE FROM usage_changes
-               WHERE id IN (SELECT value FROM json_each($1))",
-            r"/* owners::delete_changes, postgres */
-              DELETE FROM usage_changes
-               WHERE id = ANY($1)",
-        ),
-    ]
-}
+const FOLD_STATEMENTS: [&str; 3] = [
+    r"/* owners::add_changes */
+      INSERT INTO owners
+             (owner, repositories, git_bytes, lfs_bytes, shared_bytes, grown_since,
+              grown_bytes, last_day_bytes)
+      SELECT owner, sum(repositories), sum(git_bytes), sum(lfs_bytes), sum(shared_bytes),
+             (SELECT (now / 86400000 - 1) * 86400000 FROM clock),
+             sum(git_bytes + lfs_bytes), sum(git_bytes + lfs_bytes)
+        FROM usage_changes
+       WHERE id {IN $1}
+       GROUP BY owner
+          ON CONFLICT (owner) DO UPDATE
+         SET repositories = owners.repositories + excluded.repositories,
+             git_bytes = owners.git_bytes + excluded.git_bytes,
+             lfs_bytes = owners.lfs_bytes + excluded.lfs_bytes,
+             shared_bytes = owners.shared_bytes + excluded.shared_bytes,
+             grown_since = excluded.grown_since,
+             grown_bytes = excluded.grown_bytes
+                           + CASE excluded.grown_since - owners.grown_since
+                               WHEN 0 THEN owners.grown_bytes
+                               WHEN 86400000 THEN owners.last_day_bytes
+                               ELSE 0
+                             END,
+             last_day_bytes = excluded.last_day_bytes
+                              + CASE excluded.grown_since - owners.grown_since
+                                  WHEN 0 THEN owners.last_day_bytes
+                                  ELSE 0
+                                END",
+    r"/* owners::delete_empty */
+      DELETE FROM owners
+       WHERE owner IN (SELECT owner
+                         FROM usage_changes
+                        WHERE id {IN $1})
+         AND repositories = 0 AND git_bytes = 0 AND lfs_bytes = 0 AND shared_bytes = 0",
+    r"/* owners::delete_changes */
+      DELETE FROM usage_changes
+       WHERE id {IN $1}",
+];
 
 /// Returns the owners that have grown most in about the last two days, and by how much.
 pub async fn fastest_growing(db: &Database, limit: i64) -> Result<Vec<(String, ByteSize)>> {
@@ -155,5 +110,5 @@ pub async fn fastest_growing(db: &Database, limit: i64) -> Result<Vec<(String, B
                  LIMIT $1) AS yesterday
          ORDER BY grown_bytes DESC, owner
          LIMIT $1";
-    db.read(sql).bind(limit).fetch_all().await.sql_context("finding the owners that have grown")
+    db.read(sql).bind(limit).fetch_all().await
 }

@@ -7,12 +7,13 @@
 use sqlx::types::Json;
 use trued_model::Timestamp;
 use trued_model::id::{FileserverId, RepositoryId};
-use trued_model::report::PendingPruneState;
 
-use crate::backups::{self, BackupKind};
-use crate::engine::transaction::{Tx, retry_conflicts};
-use crate::replicas::{WriteOutcome, lock_and_check};
-use crate::{Database, Engine, Result, SqlContext, repositories, scrubs};
+use super::backups::{self, BackupKind};
+use super::guards::{WriteOutcome, lock_and_check};
+use super::scrubs;
+use crate::engine::transaction::{Transactional, Tx, retry_conflicts};
+use crate::report::rows::PendingPruneState;
+use crate::{Database, Result, repository_lock};
 
 /// The latest request of a repository.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, sqlx_macros::FromRow)]
@@ -24,13 +25,13 @@ pub struct LastPrune {
 }
 
 /// Records a request and starts a new backup chain. `goals` names the goals whose repair prunes.
-pub async fn request(db: &Database, id: RepositoryId, goals: &[String]) -> Result<()> {
+pub async fn request(db: &dyn Transactional, id: RepositoryId, goals: &[String]) -> Result<()> {
     retry_conflicts(|| try_request(db, id, goals)).await
 }
 
-async fn try_request(db: &Database, id: RepositoryId, goals: &[String]) -> Result<()> {
+async fn try_request(db: &dyn Transactional, id: RepositoryId, goals: &[String]) -> Result<()> {
     let mut tx = Tx::begin(db).await?;
-    repositories::lock(&mut tx, id).await?;
+    repository_lock::lock(&mut tx, id).await?;
     backups::request_in_tx(&mut tx, id, BackupKind::Full).await?;
     for sql in [
         r"/* prunes::request */
@@ -49,11 +50,7 @@ async fn try_request(db: &Database, id: RepositoryId, goals: &[String]) -> Resul
            WHERE intent <> 'retire'
               ON CONFLICT DO NOTHING",
     ] {
-        tx.query(sql)
-            .bind(id)
-            .execute()
-            .await
-            .sql_context("requesting a purge of unreachable objects")?;
+        tx.query(sql).bind(id).execute().await?;
     }
     scrubs::clear_backoff(&mut tx, id, goals).await?;
     tx.commit().await
@@ -70,7 +67,6 @@ pub async fn last(db: &Database, id: RepositoryId) -> Result<Option<LastPrune>> 
     .bind(id)
     .fetch_optional()
     .await
-    .sql_context("reading the last purge of unreachable objects")
 }
 
 /// Marks the destination of a transfer as pending if its source is. Without a source, any pending
@@ -82,12 +78,10 @@ pub async fn inherit(
     destination: FileserverId,
 ) -> Result<()> {
     let transfers = [Transfer { repository: id, source, destination }];
-    let query = db.write(inherit_sql(db.engine())).bind(Json(&transfers));
-    query.execute().await.sql_context(INHERITING)?;
+    let query = db.write(INHERIT).bind(Json(&transfers));
+    query.execute().await?;
     Ok(())
 }
-
-const INHERITING: &str = "marking a transfer's destination for a purge";
 
 /// A transfer of a repository's objects between fileservers.
 #[derive(Debug, Clone, Copy, serde::Serialize)]
@@ -100,75 +94,41 @@ pub(crate) struct Transfer {
 /// Like [`inherit`], for several transfers.
 pub(crate) async fn inherit_all(tx: &mut Tx, transfers: &[Transfer]) -> Result<()> {
     if !transfers.is_empty() {
-        let sql = inherit_sql(tx.engine());
-        tx.query(sql).bind(Json(transfers)).execute().await.sql_context(INHERITING)?;
+        tx.query(INHERIT).bind(Json(transfers)).execute().await?;
     }
     Ok(())
 }
 
-const fn inherit_sql(engine: Engine) -> &'static str {
-    engine.sql(
-        r"/* prunes::inherit, sqlite */
-          INSERT INTO pending_prunes (repository_id, fileserver_id)
-          SELECT t.value->>'repository', t.value->>'destination'
-            FROM json_each($1) AS t
-           WHERE EXISTS (SELECT 1
-                           FROM pending_prunes n
-                           JOIN replicas r
-                             ON r.repository_id = n.repository_id
-                            AND r.fileserver_id = n.fileserver_id
-                          WHERE n.repository_id = t.value->>'repository'
-                            AND n.fileserver_id = COALESCE(t.value->>'source', n.fileserver_id))
-              ON CONFLICT DO NOTHING",
-        // `OFFSET` keeps the subquery from becoming a join, which might scan a table.
-        r"/* prunes::inherit, postgres */
-          INSERT INTO pending_prunes (repository_id, fileserver_id)
-          SELECT t.repository, t.destination
-            FROM jsonb_to_recordset($1) AS t (repository BIGINT, source BIGINT, destination BIGINT)
-           WHERE EXISTS (SELECT 1
-                           FROM pending_prunes n
-                           JOIN replicas r
-                             ON r.repository_id = n.repository_id
-                            AND r.fileserver_id = n.fileserver_id
-                          WHERE n.repository_id = t.repository
-                            AND n.fileserver_id = COALESCE(t.source, n.fileserver_id)
-                         OFFSET 0)
-              ON CONFLICT DO NOTHING",
-    )
-}
+/// `OFFSET` keeps the subquery from becoming a join, which might scan a table.
+const INHERIT: &str = r"/* prunes::inherit */
+    INSERT INTO pending_prunes (repository_id, fileserver_id)
+    SELECT t.repository, t.destination
+      FROM {ROWS $1 AS t (repository BIGINT, source BIGINT, destination BIGINT)}
+     WHERE EXISTS (SELECT 1
+                     FROM pending_prunes n
+                     JOIN replicas r
+                       ON r.repository_id = n.repository_id
+                      AND r.fileserver_id = n.fileserver_id
+                    WHERE n.repository_id = t.repository
+                      AND n.fileserver_id = COALESCE(t.source, n.fileserver_id)
+                   {postgres: OFFSET 0})
+        ON CONFLICT DO NOTHING";
 
 /// Returns the last 50,000 object IDs that refs had before a push at `version` or later. Undoing
 /// those pushes needs their history.
 pub async fn replaced_tips(db: &Database, id: RepositoryId, version: i64) -> Result<Vec<String>> {
     // `+ 0` keeps PostgreSQL from walking the primary key, which covers the whole fleet's pushes.
-    let sql = db.engine().sql(
-        r"/* prunes::replaced_tips, sqlite */
-          SELECT c.value ->> '$.old.oid'
-            FROM pushes u
-           CROSS JOIN json_each(u.commands) c
-           WHERE u.repository_id = $1
-             AND u.base_version >= $2
-             AND u.state <> 'aborted'
-             AND c.value ->> '$.old.oid' IS NOT NULL
-           ORDER BY u.id DESC
-           LIMIT 50000",
-        r"/* prunes::replaced_tips, postgres */
-          SELECT c.value -> 'old' ->> 'oid'
-            FROM pushes u
-           CROSS JOIN jsonb_array_elements(u.commands) c
-           WHERE u.repository_id = $1
-             AND u.base_version >= $2
-             AND u.state <> 'aborted'
-             AND c.value -> 'old' ->> 'oid' IS NOT NULL
-           ORDER BY u.id + 0 DESC
-           LIMIT 50000",
-    );
-    db.read(sql)
-        .bind(id)
-        .bind(version)
-        .scalars()
-        .await
-        .sql_context("reading the refs that later pushes replaced")
+    let sql = r"/* prunes::replaced_tips */
+        SELECT c.value -> 'old' ->> 'oid'
+          FROM pushes u
+         CROSS JOIN {sqlite: json_each}{postgres: jsonb_array_elements}(u.commands) c
+         WHERE u.repository_id = $1
+           AND u.base_version >= $2
+           AND u.state <> 'aborted'
+           AND c.value -> 'old' ->> 'oid' IS NOT NULL
+         ORDER BY u.id {postgres: + 0} DESC
+         LIMIT 50000";
+    db.read(sql).bind(id).bind(version).scalars().await
 }
 
 /// Records that a fileserver was pruned for `request` and has no quarantined replica left. It stays
@@ -180,7 +140,6 @@ pub async fn finish(
     epoch: i64,
     request: LastPrune,
 ) -> Result<WriteOutcome> {
-    let context = "recording a purge of unreachable objects";
     let mut tx = Tx::begin(db).await?;
     if let Err(rejection) = lock_and_check(&mut tx, id, None, epoch).await? {
         return Ok(rejection);
@@ -194,8 +153,7 @@ pub async fn finish(
     .bind(id)
     .bind(fileserver)
     .execute()
-    .await
-    .sql_context(context)?;
+    .await?;
 
     tx.query(
         r"/* prunes::finish */
@@ -213,8 +171,7 @@ pub async fn finish(
     .bind(request.requested_at)
     .bind(request.version)
     .execute()
-    .await
-    .sql_context(context)?;
+    .await?;
     tx.commit().await?;
     Ok(WriteOutcome::Written)
 }
@@ -257,7 +214,6 @@ pub async fn unfinished_forks(db: &Database, id: RepositoryId) -> Result<Vec<Rep
     .bind(id)
     .scalars()
     .await
-    .sql_context("reading the unfinished forks of a purged repository")
 }
 
 async fn with_abandoned_fork(db: &Database, id: RepositoryId) -> Result<Vec<PendingPrune>> {
@@ -282,7 +238,6 @@ async fn with_abandoned_fork(db: &Database, id: RepositoryId) -> Result<Vec<Pend
     .bind(id)
     .fetch_all()
     .await
-    .sql_context("reading the abandoned forks of a purged repository")
 }
 
 async fn marked(db: &Database, id: RepositoryId) -> Result<Vec<PendingPrune>> {
@@ -317,7 +272,6 @@ async fn marked(db: &Database, id: RepositoryId) -> Result<Vec<PendingPrune>> {
     .bind(id)
     .fetch_all()
     .await
-    .sql_context("reading the progress of a purge")
 }
 
 /// Selects the backup chains that may contain a repository's unreachable objects.
@@ -351,5 +305,4 @@ pub async fn earlier_chains(
     .bind(before == Before::NextRequest)
     .scalars()
     .await
-    .sql_context("reading the backup chains before a purge")
 }

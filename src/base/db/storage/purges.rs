@@ -12,12 +12,12 @@
 use trued_model::fleet::Repository;
 use trued_model::id::{FileserverId, RepositoryId};
 
+use super::guards::WriteOutcome;
+use super::removals::{clear_inventory_flags, count_healthy, delete_replicas};
 use crate::engine::transaction::{Tx, retry_conflicts};
 use crate::engine::values::Ids;
-use crate::removals::{clear_inventory_flags, count_healthy, delete_replicas};
-use crate::replicas::WriteOutcome;
-use crate::repositories::lock;
-use crate::{Database, Result, SqlContext};
+use crate::repository_lock::lock;
+use crate::{Database, Result};
 
 /// The target of a purge attempt.
 #[derive(Debug, Clone, Copy)]
@@ -102,18 +102,12 @@ async fn repair_epoch(
         return Ok(Some(row.repair_epoch));
     }
 
-    let sql = tx.engine().sql(
-        r"/* purges::tombstone, sqlite */
-          SELECT repair_epoch
-            FROM tombstones
-           WHERE repository_id = $1",
-        r"/* purges::tombstone, postgres */
-          SELECT repair_epoch
-            FROM tombstones
-           WHERE repository_id = $1
-             FOR UPDATE",
-    );
-    tx.query(sql).bind(id).optional_scalar().await.sql_context("reading a tombstone")
+    let sql = r"/* purges::tombstone */
+        SELECT repair_epoch
+          FROM tombstones
+         WHERE repository_id = $1
+          {FOR UPDATE}";
+    tx.query(sql).bind(id).optional_scalar().await
 }
 
 /// Decides whether the quarantined replica at `path` may be purged.
@@ -124,7 +118,6 @@ async fn check_quarantined(
     row: Option<&Repository>,
     confirmed: &Ids,
 ) -> Result<PurgeDecision> {
-    let context = "checking whether a quarantined replica can be purged";
     let known: i64 = tx
         .query(
             r"/* purges::quarantined */
@@ -138,8 +131,7 @@ async fn check_quarantined(
         .bind(purge.fileserver)
         .bind(path)
         .scalar()
-        .await
-        .sql_context(context)?;
+        .await?;
     if known == 0 {
         return Ok(PurgeDecision::NotFound);
     }
@@ -147,30 +139,17 @@ async fn check_quarantined(
         return Ok(PurgeDecision::Allowed(None));
     };
 
-    let sql = tx.engine().sql(
-        r"/* purges::count_healthy, sqlite */
-          SELECT count(*)
-            FROM replicas r
-            JOIN fileservers f ON f.id = r.fileserver_id
-           WHERE r.repository_id = $1
-             AND r.fileserver_id IN (SELECT value FROM json_each($2))
-             AND r.state IN ('live', 'leaving')
-             AND r.in_sync
-             AND f.health <> 'offline'
-             AND f.empty_since IS NULL",
-        r"/* purges::count_healthy, postgres */
-          SELECT count(*)
-            FROM replicas r
-            JOIN fileservers f ON f.id = r.fileserver_id
-           WHERE r.repository_id = $1
-             AND r.fileserver_id = ANY($2)
-             AND r.state IN ('live', 'leaving')
-             AND r.in_sync
-             AND f.health <> 'offline'
-             AND f.empty_since IS NULL",
-    );
-    let healthy: i64 =
-        tx.query(sql).bind(purge.repository).bind(confirmed).scalar().await.sql_context(context)?;
+    let sql = r"/* purges::count_healthy */
+        SELECT count(*)
+          FROM replicas r
+          JOIN fileservers f ON f.id = r.fileserver_id
+         WHERE r.repository_id = $1
+           AND r.fileserver_id {IN $2}
+           AND r.state IN ('live', 'leaving')
+           AND r.in_sync
+           AND f.health <> 'offline'
+           AND f.empty_since IS NULL";
+    let healthy: i64 = tx.query(sql).bind(purge.repository).bind(confirmed).scalar().await?;
     if healthy == 0 {
         return Ok(PurgeDecision::Denied("its repository has no healthy replica left".into()));
     }
@@ -199,8 +178,7 @@ async fn check_removed(
         .bind(purge.repository)
         .bind(purge.fileserver)
         .execute()
-        .await
-        .sql_context("marking a replica for purging")?;
+        .await?;
     if marked == 1 {
         return Ok(PurgeDecision::Allowed(Some(row.version)));
     }
@@ -229,8 +207,7 @@ async fn check_untracked(
         .bind(purge.repository)
         .bind(purge.fileserver)
         .fetch_one()
-        .await
-        .sql_context("checking whether a replica is untracked")?;
+        .await?;
     if untracked == 0 || tracked > 0 {
         return Ok(PurgeDecision::NotFound);
     }
@@ -276,7 +253,6 @@ async fn is_abandoned_fork(tx: &mut Tx, id: RepositoryId) -> Result<bool> {
     .bind(id)
     .scalar()
     .await
-    .sql_context("reading a tombstone")
 }
 
 async fn tombstone_name(tx: &mut Tx, id: RepositoryId) -> Result<Option<String>> {
@@ -289,7 +265,6 @@ async fn tombstone_name(tx: &mut Tx, id: RepositoryId) -> Result<Option<String>>
     .bind(id)
     .optional_scalar()
     .await
-    .sql_context("reading a tombstone's name")
 }
 
 /// Records a completed purge. Replaces a removed repository with a tombstone once its last replica
@@ -317,8 +292,7 @@ async fn try_finish(db: &Database, purge: PendingPurge<'_>) -> Result<WriteOutco
         .bind(fileserver)
         .bind(path)
         .execute()
-        .await
-        .sql_context("deleting the record of a purged replica")?;
+        .await?;
     } else {
         if row.is_some_and(|row| row.removed_at.is_some()) {
             delete_replicas(&mut tx, &[(repository, fileserver)]).await?;
@@ -330,10 +304,17 @@ async fn try_finish(db: &Database, purge: PendingPurge<'_>) -> Result<WriteOutco
     Ok(WriteOutcome::Written)
 }
 
+pub(crate) const DELETE_ADOPTION: &str = r"/* purges::delete_adoption */
+    DELETE FROM adoptions
+     WHERE repository_id = $1";
+
+pub(crate) const DELETE_REPLICAS_AHEAD: &str = r"/* purges::delete_replicas_ahead */
+    DELETE FROM replicas_ahead
+     WHERE repository_id = $1";
+
 /// Replaces a removed repository that has no replicas with a tombstone. The tombstone keeps the
 /// removal time, from which the retention of quarantined replicas is measured.
 pub(crate) async fn tombstone_if_empty(tx: &mut Tx, id: RepositoryId) -> Result<()> {
-    let context = "replacing a removed repository with a tombstone";
     let remaining: i64 = tx
         .query(
             r"/* purges::count_replicas */
@@ -343,8 +324,7 @@ pub(crate) async fn tombstone_if_empty(tx: &mut Tx, id: RepositoryId) -> Result<
         )
         .bind(id)
         .scalar()
-        .await
-        .sql_context(context)?;
+        .await?;
     if remaining > 0 {
         return Ok(());
     }
@@ -359,17 +339,13 @@ pub(crate) async fn tombstone_if_empty(tx: &mut Tx, id: RepositoryId) -> Result<
         r"/* purges::delete_pushes */
           DELETE FROM pushes
            WHERE repository_id = $1",
-        r"/* purges::delete_adoption */
-          DELETE FROM adoptions
-           WHERE repository_id = $1",
-        r"/* purges::delete_replicas_ahead */
-          DELETE FROM replicas_ahead
-           WHERE repository_id = $1",
+        DELETE_ADOPTION,
+        DELETE_REPLICAS_AHEAD,
         r"/* purges::delete_repository */
           DELETE FROM repositories
            WHERE id = $1 AND removed_at IS NOT NULL",
     ] {
-        tx.query(sql).bind(id).execute().await.sql_context(context)?;
+        tx.query(sql).bind(id).execute().await?;
     }
     Ok(())
 }

@@ -6,7 +6,7 @@ use trued_model::wire::QuarantineEntry;
 use trued_model::{ByteSize, Timestamp};
 
 use crate::engine::values::Ids;
-use crate::{Database, Result, SqlContext};
+use crate::{Database, Result};
 
 #[derive(Debug, Clone, PartialEq, Eq, sqlx_macros::FromRow)]
 pub struct QuarantinedReplica {
@@ -34,33 +34,16 @@ pub async fn record(
         return Ok(0);
     }
 
-    let sql = db.engine().sql(
-        r"/* quarantine::record, sqlite */
-          INSERT INTO quarantine (repository_id, fileserver_id, path, since, reason, bytes)
-          SELECT value->>'repository',
-                 $1,
-                 value->>'path',
-                 (SELECT now FROM clock),
-                 value->>'reason',
-                 value->>'bytes'
-            FROM json_each($2)
-           WHERE true
-              ON CONFLICT DO NOTHING",
-        r"/* quarantine::record, postgres */
-          INSERT INTO quarantine (repository_id, fileserver_id, path, since, reason, bytes)
-          SELECT q.repository, $1, q.path, (SELECT now FROM clock), q.reason, q.bytes
-            FROM jsonb_to_recordset($2) AS q (repository BIGINT,
-                                              path TEXT,
-                                              reason TEXT,
-                                              bytes BIGINT)
-              ON CONFLICT DO NOTHING",
-    );
-    db.write(sql)
-        .bind(fileserver)
-        .bind(Json(entries))
-        .execute()
-        .await
-        .sql_context("recording quarantined replicas")
+    let sql = r"/* quarantine::record */
+        INSERT INTO quarantine (repository_id, fileserver_id, path, since, reason, bytes)
+        SELECT q.repository, $1, q.path, (SELECT now FROM clock), q.reason, q.bytes
+          FROM {ROWS $2 AS q (repository BIGINT,
+                              path TEXT,
+                              reason TEXT,
+                              bytes BIGINT)}
+         WHERE true
+            ON CONFLICT DO NOTHING";
+    db.write(sql).bind(fileserver).bind(Json(entries)).execute().await
 }
 
 /// Returns the quarantined replicas of these repositories, newest first.
@@ -68,18 +51,11 @@ pub async fn for_repositories(
     db: &Database,
     ids: &[RepositoryId],
 ) -> Result<Vec<QuarantinedReplica>> {
-    let sql = db.engine().sql(
-        r"/* quarantine::for_repositories, sqlite */
-          SELECT repository_id, fileserver_id, path, since, reason, bytes
-            FROM quarantine
-           WHERE repository_id IN (SELECT value FROM json_each($1))
-           ORDER BY since DESC, path",
-        r"/* quarantine::for_repositories, postgres */
-          SELECT repository_id, fileserver_id, path, since, reason, bytes
-            FROM quarantine
-           WHERE repository_id = ANY($1)
-           ORDER BY since DESC, path",
-    );
+    let sql = r"/* quarantine::for_repositories */
+        SELECT repository_id, fileserver_id, path, since, reason, bytes
+          FROM quarantine
+         WHERE repository_id {IN $1}
+         ORDER BY since DESC, path";
     let ids = Ids::of(ids);
-    db.read(sql).bind(&ids).fetch_all().await.sql_context("reading quarantined replicas")
+    db.read(sql).bind(&ids).fetch_all().await
 }

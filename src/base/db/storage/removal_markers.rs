@@ -10,7 +10,7 @@ use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::sql::AgentKeys;
 
 use crate::engine::transaction::Tx;
-use crate::{Database, Result, SqlContext};
+use crate::{Database, Result};
 
 /// Repositories returned by one call of [`pending`].
 const BATCH_SIZE: i64 = 16;
@@ -55,8 +55,7 @@ pub(crate) async fn enqueue(tx: &mut Tx, id: RepositoryId, kind: MarkerKind) -> 
     .bind(id)
     .bind(kind == MarkerKind::Removed)
     .execute()
-    .await
-    .sql_context("queueing removal markers")?;
+    .await?;
     Ok(())
 }
 
@@ -107,8 +106,7 @@ pub async fn pending(
         .bind(*ids.end())
         .bind(BATCH_SIZE)
         .fetch_all()
-        .await
-        .sql_context("reading pending removal markers")?;
+        .await?;
     let markers = rows.into_iter().map(|row| PendingMarker {
         repository: row.repository_id,
         fileserver: row.fileserver_id,
@@ -137,8 +135,7 @@ pub async fn acknowledge(db: &Database, delivered: &PendingMarker) -> Result<()>
     .bind(delivered.marker.changed_at)
     .bind(delivered.marker.removed)
     .execute()
-    .await
-    .sql_context("acknowledging a removal marker")?;
+    .await?;
     Ok(())
 }
 
@@ -153,7 +150,6 @@ pub async fn delete_orphaned(db: &Database) -> Result<()> {
                      AND r.fileserver_id = removal_markers.fileserver_id) IS NULL",
     )
     .execute()
-    .await
-    .sql_context("deleting orphaned removal markers")?;
+    .await?;
     Ok(())
 }

@@ -16,13 +16,13 @@ use trued_model::ByteSize;
 use trued_model::checksum::Checksum;
 use trued_model::id::{FileserverId, RepositoryId};
 
-use crate::engine::batches::{BatchedWrite, Locking, Outcomes};
-use crate::engine::transaction::{Tx, retry_conflicts};
-use crate::engine::values::Ids;
-use crate::replicas::{
+use super::guards::{
     Checked, Guard, Requirement, WriteOutcome, lock_and_check, lock_and_check_all, lock_counter,
 };
-use crate::{Database, Result, SqlContext};
+use crate::engine::batches::{self, BatchedWrite, Locking, Outcomes};
+use crate::engine::transaction::{Tx, retry_conflicts};
+use crate::engine::values::Ids;
+use crate::{Database, Result};
 
 /// Result of recording a removal intent. Only `Marked` writes anything.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -56,11 +56,11 @@ pub async fn begin(
     // A replica cannot justify its own removal.
     let confirmed = Ids(confirmed.iter().filter(|id| **id != fileserver).map(|id| id.0).collect());
     let guard = Guard { repository, epoch, requires: Requirement::Version(version) };
-    db.batches().begin_removal.submit(db, BeginRemoval { guard, fileserver, confirmed }).await
+    batches::write(db, BeginRemoval { guard, fileserver, confirmed }).await
 }
 
 #[derive(Debug, Clone)]
-pub(crate) struct BeginRemoval {
+struct BeginRemoval {
     guard: Guard,
     fileserver: FileserverId,
     confirmed: Ids,
@@ -127,22 +127,13 @@ async fn mark_removing(
     if replicas.is_empty() {
         return Ok(Vec::new());
     }
-    let sql = tx.engine().sql(
-        r"/* removals::begin, sqlite */
-          UPDATE replicas
-             SET state = 'removing', state_since = (SELECT now FROM clock)
-           WHERE (repository_id, fileserver_id) IN (SELECT value, $2 ->> key FROM json_each($1))
-             AND state IN ('live', 'leaving')
-          RETURNING repository_id",
-        r"/* removals::begin, postgres */
-          UPDATE replicas
-             SET state = 'removing', state_since = (SELECT now FROM clock)
-           WHERE repository_id = ANY($1)
-             AND fileserver_id = ($2::BIGINT[])[array_position($1, repository_id)]
-             AND state IN ('live', 'leaving')
-          RETURNING repository_id",
-    );
-    tx.query(sql).bind_pairs(replicas).scalars().await.sql_context("marking replicas for removal")
+    let sql = r"/* removals::begin */
+        UPDATE replicas
+           SET state = 'removing', state_since = (SELECT now FROM clock)
+         WHERE {PAIR (repository_id, fileserver_id) IN $1, $2}
+           AND state IN ('live', 'leaving')
+        RETURNING repository_id";
+    tx.query(sql).bind_pairs(replicas).scalars().await
 }
 
 /// Counts the replicas in `among` that are live, countable, in sync and reachable.
@@ -169,34 +160,18 @@ async fn healthy_replicas(
     tx: &mut Tx,
     repositories: &Ids,
 ) -> Result<BTreeSet<(RepositoryId, FileserverId)>> {
-    let sql = tx.engine().sql(
-        r"/* removals::healthy_replicas, sqlite */
-          SELECT r.repository_id, r.fileserver_id
-            FROM replicas r
-            JOIN fileservers f ON f.id = r.fileserver_id
-           WHERE r.repository_id IN (SELECT value FROM json_each($1))
-             AND r.state = 'live'
-             AND r.in_sync
-             AND f.counts_for_replication
-             AND f.health <> 'offline'
-             AND f.empty_since IS NULL",
-        r"/* removals::healthy_replicas, postgres */
-          SELECT r.repository_id, r.fileserver_id
-            FROM replicas r
-            JOIN fileservers f ON f.id = r.fileserver_id
-           WHERE r.repository_id = ANY($1)
-             AND r.state = 'live'
-             AND r.in_sync
-             AND f.counts_for_replication
-             AND f.health <> 'offline'
-             AND f.empty_since IS NULL",
-    );
-    let rows: Vec<(RepositoryId, FileserverId)> = tx
-        .query(sql)
-        .bind(repositories)
-        .fetch_all()
-        .await
-        .sql_context("reading the remaining healthy replicas")?;
+    let sql = r"/* removals::healthy_replicas */
+        SELECT r.repository_id, r.fileserver_id
+          FROM replicas r
+          JOIN fileservers f ON f.id = r.fileserver_id
+         WHERE r.repository_id {IN $1}
+           AND r.state = 'live'
+           AND r.in_sync
+           AND f.counts_for_replication
+           AND f.health <> 'offline'
+           AND f.empty_since IS NULL";
+    let rows: Vec<(RepositoryId, FileserverId)> =
+        tx.query(sql).bind(repositories).fetch_all().await?;
     Ok(rows.into_iter().collect())
 }
 
@@ -253,8 +228,7 @@ async fn try_cancel(
         .bind(checksum.key)
         .bind(in_sync)
         .execute()
-        .await
-        .sql_context("cancelling a replica removal")?;
+        .await?;
     if updated != 1 {
         return Ok(WriteOutcome::RepositoryChanged);
     }
@@ -283,11 +257,11 @@ pub async fn finish(
 ) -> Result<WriteOutcome> {
     let guard = Guard { repository, epoch, requires: Requirement::Exists };
     let removal = FinishRemoval { guard, fileserver, quarantined: quarantined.cloned() };
-    db.batches().finish_removal.submit(db, removal).await
+    batches::write(db, removal).await
 }
 
 #[derive(Debug, Clone)]
-pub(crate) struct FinishRemoval {
+struct FinishRemoval {
     guard: Guard,
     fileserver: FileserverId,
     quarantined: Option<QuarantineRecord>,
@@ -343,21 +317,13 @@ pub(crate) async fn delete_replicas(
     if replicas.is_empty() {
         return Ok(Vec::new());
     }
-    let sql = tx.engine().sql(
-        r"/* removals::delete_replicas, sqlite */
-          DELETE FROM replicas
-           WHERE (repository_id, fileserver_id) IN (SELECT value, $2 ->> key FROM json_each($1))
-             AND state = 'removing'
-          RETURNING repository_id",
-        // Forces a lookup by ID: the index of removing replicas may be far larger than expected.
-        r"/* removals::delete_replicas, postgres */
-          DELETE FROM replicas
-           WHERE repository_id = ANY($1)
-             AND fileserver_id = ($2::BIGINT[])[array_position($1, repository_id)]
-             AND state || '' = 'removing'
-          RETURNING repository_id",
-    );
-    tx.query(sql).bind_pairs(replicas).scalars().await.sql_context("deleting removed replicas")
+    // Forces a lookup by ID: the index of removing replicas may be far larger than expected.
+    let sql = r"/* removals::delete_replicas */
+        DELETE FROM replicas
+         WHERE {PAIR (repository_id, fileserver_id) IN $1, $2}
+           AND state {postgres: || ''} = 'removing'
+        RETURNING repository_id";
+    tx.query(sql).bind_pairs(replicas).scalars().await
 }
 
 /// Clears the inventory flags of replicas that no longer exist. The repositories must be distinct.
@@ -368,16 +334,10 @@ pub(crate) async fn clear_inventory_flags(
     if replicas.is_empty() {
         return Ok(());
     }
-    let sql = tx.engine().sql(
-        r"/* removals::clear_inventory_flags, sqlite */
-          DELETE FROM inventory_drift
-           WHERE (repository_id, fileserver_id) IN (SELECT value, $2 ->> key FROM json_each($1))",
-        r"/* removals::clear_inventory_flags, postgres */
-          DELETE FROM inventory_drift
-           WHERE repository_id = ANY($1)
-             AND fileserver_id = ($2::BIGINT[])[array_position($1, repository_id)]",
-    );
-    tx.query(sql).bind_pairs(replicas).execute().await.sql_context("clearing inventory flags")?;
+    let sql = r"/* removals::clear_inventory_flags */
+        DELETE FROM inventory_drift
+         WHERE {PAIR (repository_id, fileserver_id) IN $1, $2}";
+    tx.query(sql).bind_pairs(replicas).execute().await?;
     Ok(())
 }
 
@@ -408,24 +368,16 @@ async fn record_quarantine(tx: &mut Tx, rows: &[QuarantineRow<'_>]) -> Result<()
     if rows.is_empty() {
         return Ok(());
     }
-    let sql = tx.engine().sql(
-        r"/* removals::record_quarantine, sqlite */
-          INSERT INTO quarantine (repository_id, fileserver_id, path, since, reason, bytes)
-          SELECT value->>'repository', value->>'fileserver', value->>'path',
-                 (SELECT now FROM clock), value->>'reason', value->>'bytes'
-            FROM json_each($1)
-           WHERE true
-              ON CONFLICT DO NOTHING",
-        r"/* removals::record_quarantine, postgres */
-          INSERT INTO quarantine (repository_id, fileserver_id, path, since, reason, bytes)
-          SELECT t.repository, t.fileserver, t.path, (SELECT now FROM clock), t.reason, t.bytes
-            FROM jsonb_to_recordset($1) AS t (repository BIGINT,
-                                              fileserver BIGINT,
-                                              path TEXT,
-                                              reason TEXT,
-                                              bytes BIGINT)
-              ON CONFLICT DO NOTHING",
-    );
-    tx.query(sql).bind(Json(rows)).execute().await.sql_context("recording quarantined replicas")?;
+    let sql = r"/* removals::record_quarantine */
+        INSERT INTO quarantine (repository_id, fileserver_id, path, since, reason, bytes)
+        SELECT t.repository, t.fileserver, t.path, (SELECT now FROM clock), t.reason, t.bytes
+          FROM {ROWS $1 AS t (repository BIGINT,
+                              fileserver BIGINT,
+                              path TEXT,
+                              reason TEXT,
+                              bytes BIGINT)}
+         WHERE true
+            ON CONFLICT DO NOTHING";
+    tx.query(sql).bind(Json(rows)).execute().await?;
     Ok(())
 }

@@ -8,11 +8,12 @@ use trued_model::ByteSize;
 use trued_model::base::SharedBase;
 use trued_model::id::{FileserverId, RepositoryId};
 
+use super::guards::WriteOutcome;
+use super::removal_markers::{self, MarkerKind};
+use super::removals;
 use crate::engine::transaction::{Tx, retry_conflicts};
-use crate::removal_markers::{self, MarkerKind};
-use crate::replicas::WriteOutcome;
-use crate::repositories::lock;
-use crate::{Database, Result, SqlContext, removals};
+use crate::repository_lock::lock;
+use crate::{Database, Result};
 
 /// A replica of a removed repository, and the epoch of the attempt that changes it.
 #[derive(Debug, Clone, Copy)]
@@ -55,8 +56,7 @@ async fn try_invalidate(db: &Database, replica: RemovedReplica) -> Result<WriteO
     .bind(replica.repository)
     .bind(replica.fileserver)
     .execute()
-    .await
-    .sql_context("adding a replica to a removed repository")?;
+    .await?;
 
     mark_out_of_sync(&mut tx, replica.repository, replica.fileserver).await?;
     tx.commit().await?;
@@ -76,8 +76,7 @@ async fn mark_out_of_sync(tx: &mut Tx, id: RepositoryId, fileserver: FileserverI
     .bind(id)
     .bind(fileserver)
     .execute()
-    .await
-    .sql_context("marking a removed repository's replica out of sync")?;
+    .await?;
     Ok(())
 }
 
@@ -130,8 +129,7 @@ async fn try_finish_copy(
         .bind(base.map(|base| base.id))
         .bind(base.map_or(ByteSize::ZERO, |base| base.bytes))
         .execute()
-        .await
-        .sql_context("recording a removed repository's new replica")?;
+        .await?;
     if updated != 1 {
         return Ok(WriteOutcome::RepositoryChanged);
     }
@@ -153,5 +151,4 @@ pub async fn without_marker(db: &Database, id: RepositoryId) -> Result<Vec<Files
     .bind(id)
     .scalars()
     .await
-    .sql_context("reading a repository's pending removal markers")
 }

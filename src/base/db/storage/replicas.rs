@@ -11,18 +11,15 @@ use trued_model::checksum::Checksum;
 use trued_model::fleet::Repository;
 use trued_model::id::{FileserverId, RepositoryId};
 
+use super::guards::{WriteOutcome, lock_and_check};
 use crate::engine::transaction::{Tx, retry_conflicts};
 use crate::engine::values::Ids;
-use crate::repositories::{lock, push_is_open};
-use crate::{Database, Result, SqlContext};
+use crate::repository_lock::push_is_open;
+use crate::{Database, Result};
 
-pub use copies::{begin_copy, finish_copy, finish_move};
+pub use copies::{begin_copy, finish_copy};
 pub use trued_model::wire::PackStats;
 
-pub(crate) use batch::{Checked, Guard, Requirement, lock_and_check_all, lock_counter};
-pub(crate) use copies::{BeginCopy, FinishCopy};
-
-mod batch;
 mod copies;
 
 /// Measurements of one replica.
@@ -37,17 +34,6 @@ pub struct ReplicaMeasurement {
     /// The inventory generation, if this was a full verification. Sets `verified_at` and clears
     /// inventory flags up to this generation.
     pub verified_generation: Option<i64>,
-}
-
-/// Result of a write that is guarded by version and epoch.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum WriteOutcome {
-    Written,
-    /// Nothing was written: the repository has another version, has an open push or no longer
-    /// exists.
-    RepositoryChanged,
-    /// Nothing was written: a newer attempt has superseded this epoch.
-    StaleEpoch,
 }
 
 /// JSON form of a measurement, for bulk updates.
@@ -138,88 +124,15 @@ async fn try_record(
     Ok(WriteOutcome::Written)
 }
 
-/// Locks the repository and checks that `epoch` is current. With `version`, also checks that the
-/// version is unchanged and no push is open.
-pub(crate) async fn lock_and_check(
-    tx: &mut Tx,
-    id: RepositoryId,
-    version: Option<i64>,
-    epoch: i64,
-) -> Result<std::result::Result<Repository, WriteOutcome>> {
-    let Some(row) = lock(tx, id).await? else {
-        return Ok(Err(WriteOutcome::RepositoryChanged));
-    };
-    let requires = version.map_or(Requirement::NotRemoved, Requirement::Version);
-    let guard = Guard { repository: id, epoch, requires };
-    if let Some(rejection) = guard.rejection(&row) {
-        return Ok(Err(rejection));
-    }
-    if version.is_some() && push_is_open(tx, id).await? {
-        return Ok(Err(WriteOutcome::RepositoryChanged));
-    }
-    Ok(Ok(row))
-}
-
-const RECORD_SQLITE: &str = r"/* replicas::record, sqlite */
-    UPDATE replicas
-       SET state = CASE WHEN $3 THEN 'live' ELSE replicas.state END,
-           state_since = CASE
-                           WHEN $3 THEN (SELECT now FROM clock)
-                           ELSE replicas.state_since
-                         END,
-           checksum = unhex(t.checksum),
-           checksum_key = t.checksum_key,
-           in_sync = t.in_sync,
-           version = CASE WHEN $3 OR t.in_sync THEN t.version ELSE replicas.version END,
-           out_of_sync_since = CASE
-                                 WHEN t.in_sync THEN NULL
-                                 ELSE COALESCE(replicas.out_of_sync_since,
-                                               (SELECT now FROM clock))
-                               END,
-           bytes = COALESCE(t.bytes, replicas.bytes),
-           packs = COALESCE(t.packs, replicas.packs),
-           loose = COALESCE(t.loose, replicas.loose),
-           indexed = COALESCE(t.indexed, replicas.indexed),
-           unpacked_bytes = COALESCE(t.unpacked_bytes, replicas.unpacked_bytes),
-           base_id = CASE
-                       WHEN t.shared_bytes IS NULL THEN replicas.base_id
-                       ELSE t.base_id
-                     END,
-           shared_bytes = COALESCE(t.shared_bytes, replicas.shared_bytes),
-           verified_at = CASE
-                           WHEN $3 OR t.generation IS NOT NULL THEN (SELECT now FROM clock)
-                           ELSE replicas.verified_at
-                         END
-      FROM (SELECT key AS place,
-                   value->>'version' AS version,
-                   value->>'fileserver_id' AS fileserver_id,
-                   value->>'checksum' AS checksum,
-                   value->>'checksum_key' AS checksum_key,
-                   value->>'in_sync' AS in_sync,
-                   value->>'bytes' AS bytes,
-                   value->>'packs' AS packs,
-                   value->>'loose' AS loose,
-                   value->>'indexed' AS indexed,
-                   value->>'unpacked_bytes' AS unpacked_bytes,
-                   value->>'base_id' AS base_id,
-                   value->>'shared_bytes' AS shared_bytes,
-                   value->>'generation' AS generation
-              FROM json_each($2)) AS t
-     WHERE replicas.repository_id = $1 ->> t.place
-       AND replicas.fileserver_id = t.fileserver_id
-       AND (replicas.state = 'creating') = $3
-       AND replicas.corruption IS NULL
-    RETURNING replicas.repository_id";
-
 /// `+ 0` forces a lookup by the IDs in `$1`. The planner expects 100 rows of any JSON.
-const RECORD_POSTGRES: &str = r"/* replicas::record, postgres */
+const RECORD: &str = r"/* replicas::record */
     UPDATE replicas
        SET state = CASE WHEN $3 THEN 'live' ELSE replicas.state END,
            state_since = CASE
                            WHEN $3 THEN (SELECT now FROM clock)
                            ELSE replicas.state_since
                          END,
-           checksum = decode(t.checksum, 'hex'),
+           checksum = {sqlite: unhex(t.checksum)} {postgres: decode(t.checksum, 'hex')},
            checksum_key = t.checksum_key,
            in_sync = t.in_sync,
            version = CASE WHEN $3 OR t.in_sync THEN t.version ELSE replicas.version END,
@@ -242,23 +155,23 @@ const RECORD_POSTGRES: &str = r"/* replicas::record, postgres */
                            WHEN $3 OR t.generation IS NOT NULL THEN (SELECT now FROM clock)
                            ELSE replicas.verified_at
                          END
-      FROM jsonb_to_recordset($2) AS t (repository_id BIGINT,
-                                        version BIGINT,
-                                        fileserver_id BIGINT,
-                                        checksum TEXT,
-                                        checksum_key BIGINT,
-                                        in_sync BOOLEAN,
-                                        bytes BIGINT,
-                                        packs BIGINT,
-                                        loose BIGINT,
-                                        indexed BOOLEAN,
-                                        unpacked_bytes BIGINT,
-                                        base_id TEXT,
-                                        shared_bytes BIGINT,
-                                        generation BIGINT)
-     WHERE replicas.repository_id = ANY($1)
-       AND replicas.repository_id + 0 = t.repository_id
-       AND replicas.fileserver_id + 0 = t.fileserver_id
+      FROM {ROWS $2 AS t (repository_id BIGINT,
+                          version BIGINT,
+                          fileserver_id BIGINT,
+                          checksum TEXT,
+                          checksum_key BIGINT,
+                          in_sync BOOLEAN,
+                          bytes BIGINT,
+                          packs BIGINT,
+                          loose BIGINT,
+                          indexed BOOLEAN,
+                          unpacked_bytes BIGINT,
+                          base_id TEXT,
+                          shared_bytes BIGINT,
+                          generation BIGINT)}
+     WHERE {postgres: replicas.repository_id {IN $1} AND}
+           replicas.repository_id {postgres: + 0} = t.repository_id
+       AND replicas.fileserver_id {postgres: + 0} = t.fileserver_id
        AND (replicas.state = 'creating') = $3
        AND replicas.corruption IS NULL
     RETURNING replicas.repository_id";
@@ -275,34 +188,26 @@ async fn write_measurements(
         return Ok(Vec::new());
     }
     let ids = Ids(rows.iter().map(|row| row.repository_id.0).collect());
-    let sql = tx.engine().sql(RECORD_SQLITE, RECORD_POSTGRES);
-    tx.query(sql)
-        .bind(&ids)
-        .bind(Json(rows))
-        .bind(are_new)
-        .scalars()
-        .await
-        .sql_context("recording replica checksums")
+    tx.query(RECORD).bind(&ids).bind(Json(rows)).bind(are_new).scalars().await
 }
+
+pub(crate) const CLEAR_FLAGS: &str = r"/* replicas::clear_flags */
+    DELETE FROM inventory_drift
+     WHERE repository_id = $1
+       AND fileserver_id = $2
+       AND found IN ('changed', 'missing')
+       AND generation <= $3";
 
 /// Clears inventory flags up to the verified generation. Later changes stay flagged.
 async fn clear_flags(tx: &mut Tx, repository: RepositoryId, rows: &[MeasurementRow]) -> Result<()> {
     for row in rows {
         let Some(generation) = row.generation else { continue };
-        tx.query(
-            r"/* replicas::clear_flags */
-              DELETE FROM inventory_drift
-               WHERE repository_id = $1
-                 AND fileserver_id = $2
-                 AND found IN ('changed', 'missing')
-                 AND generation <= $3",
-        )
-        .bind(repository)
-        .bind(row.fileserver_id)
-        .bind(generation)
-        .execute()
-        .await
-        .sql_context("clearing verified inventory flags")?;
+        tx.query(CLEAR_FLAGS)
+            .bind(repository)
+            .bind(row.fileserver_id)
+            .bind(generation)
+            .execute()
+            .await?;
     }
     Ok(())
 }
@@ -317,18 +222,12 @@ async fn update_repository_sizes(tx: &mut Tx, sizes: &[(RepositoryId, i64)]) -> 
     if sizes.is_empty() {
         return Ok(());
     }
-    let sql = tx.engine().sql(
-        r"/* replicas::update_repository_sizes, sqlite */
-          UPDATE repositories
-             SET bytes = $2 ->> t.key
-            FROM json_each($1) AS t
-           WHERE repositories.id = t.value",
-        r"/* replicas::update_repository_sizes, postgres */
-          UPDATE repositories
-             SET bytes = ($2::BIGINT[])[array_position($1, id)]
-           WHERE id = ANY($1::BIGINT[])",
-    );
-    tx.query(sql).bind_pairs(sizes).execute().await.sql_context("recording repository sizes")?;
+    let sql = r"/* replicas::update_repository_sizes */
+        UPDATE repositories
+           SET bytes = {sqlite: $2 ->> t.key FROM json_each($1) AS t}
+                       {postgres: ($2::BIGINT[])[array_position($1, id)]}
+         WHERE repositories.id = {sqlite: t.value} {postgres: ANY($1::BIGINT[])}";
+    tx.query(sql).bind_pairs(sizes).execute().await?;
     Ok(())
 }
 
@@ -347,54 +246,30 @@ async fn raise_voter_counts(tx: &mut Tx, repositories: &Ids) -> Result<()> {
         return Ok(());
     }
     // `there` counts the reachable replicas: a majority of at most `2 * there - 1` voters.
-    let sql = tx.engine().sql(
-        r"/* replicas::raise_voter_counts, sqlite */
-          UPDATE repositories
-             SET voter_count = CASE
-                                 WHEN l.most < replication_factor THEN l.most
-                                 ELSE replication_factor
-                               END
-            FROM (SELECT c.repository_id,
-                         CASE WHEN c.live < 2 * c.there THEN c.live ELSE 2 * c.there - 1 END AS most
-                    FROM (SELECT r.repository_id,
-                                 count(*) AS live,
-                                 count(CASE
-                                         WHEN f.health <> 'offline' AND f.empty_since IS NULL THEN 1
-                                       END) AS there
-                            FROM replicas r
-                            JOIN fileservers f ON f.id = r.fileserver_id
-                           WHERE r.repository_id IN (SELECT value FROM json_each($1))
-                             AND r.state = 'live'
-                             AND r.in_sync
-                           GROUP BY r.repository_id) AS c) AS l
-           WHERE id = l.repository_id
-             AND voter_count < replication_factor
-             AND l.most > voter_count",
-        r"/* replicas::raise_voter_counts, postgres */
-          UPDATE repositories
-             SET voter_count = CASE
-                                 WHEN l.most < replication_factor THEN l.most
-                                 ELSE replication_factor
-                               END
-            FROM (SELECT c.repository_id,
-                         CASE WHEN c.live < 2 * c.there THEN c.live ELSE 2 * c.there - 1 END AS most
-                    FROM (SELECT r.repository_id,
-                                 count(*) AS live,
-                                 count(CASE
-                                         WHEN f.health <> 'offline' AND f.empty_since IS NULL THEN 1
-                                       END) AS there
-                            FROM replicas r
-                            JOIN fileservers f ON f.id = r.fileserver_id
-                           WHERE r.repository_id = ANY($1)
-                             AND r.state = 'live'
-                             AND r.in_sync
-                           GROUP BY r.repository_id) AS c) AS l
-           WHERE id = ANY($1)
-             AND id + 0 = l.repository_id
-             AND voter_count < replication_factor
-             AND l.most > voter_count",
-    );
-    tx.query(sql).bind(repositories).execute().await.sql_context("raising voter counts")?;
+    let sql = r"/* replicas::raise_voter_counts */
+        UPDATE repositories
+           SET voter_count = CASE
+                               WHEN l.most < replication_factor THEN l.most
+                               ELSE replication_factor
+                             END
+          FROM (SELECT c.repository_id,
+                       CASE WHEN c.live < 2 * c.there THEN c.live ELSE 2 * c.there - 1 END AS most
+                  FROM (SELECT r.repository_id,
+                               count(*) AS live,
+                               count(CASE
+                                       WHEN f.health <> 'offline' AND f.empty_since IS NULL THEN 1
+                                     END) AS there
+                          FROM replicas r
+                          JOIN fileservers f ON f.id = r.fileserver_id
+                         WHERE r.repository_id {IN $1}
+                           AND r.state = 'live'
+                           AND r.in_sync
+                         GROUP BY r.repository_id) AS c) AS l
+         WHERE {postgres: id {IN $1} AND}
+               id {postgres: + 0} = l.repository_id
+           AND voter_count < replication_factor
+           AND l.most > voter_count";
+    tx.query(sql).bind(repositories).execute().await?;
     Ok(())
 }
 
@@ -439,8 +314,7 @@ async fn try_reinstate(
         .bind(repository)
         .bind(fileserver)
         .execute()
-        .await
-        .sql_context("reinstating a leaving replica")?;
+        .await?;
     if updated != 1 {
         return Ok(WriteOutcome::RepositoryChanged);
     }
@@ -471,8 +345,7 @@ pub async fn abandon_copy(
     .bind(repository)
     .bind(fileserver)
     .execute()
-    .await
-    .sql_context("deleting an unfinished replica")?;
+    .await?;
     tx.commit().await?;
     Ok(WriteOutcome::Written)
 }

@@ -1,4 +1,4 @@
-//! Repositories: lookup, locking, replication factor, rename, removal and undelete.
+//! Repositories: lookup, replication factor, rename, removal and undelete.
 //!
 //! Removal is one transaction and touches no disk. It frees the name immediately and takes the
 //! replicas out of service. The repository can be restored until a goal purges it at the end of its
@@ -8,32 +8,35 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use trued_model::attempt::{Attempt, FactorChange};
+use trued_model::audit::AuditAction;
 use trued_model::fleet::{Replica, Repository};
 use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::{Millis, Timestamp};
 
-use crate::backups::{self, BackupKind};
-use crate::engine::transaction::{Tx, retry_conflicts};
+use super::backups::{self, BackupKind};
+use super::purges::tombstone_if_empty;
+use super::removal_markers::{self, MarkerKind};
+use super::replicas;
+use crate::access::audit::AuditEvent;
+use crate::engine::transaction::{Transactional, Tx, retry_conflicts};
 use crate::engine::values::Ids;
-use crate::purges::tombstone_if_empty;
-use crate::removal_markers::{self, MarkerKind};
-use crate::{Database, DatabaseError, Engine, Result, SqlContext, replicas};
+use crate::policy::fleet_settings;
+use crate::repository_lock::{BY_ID, BY_IDS, lock, lock_live, push_is_open};
+use crate::route_leases::RouteChange;
+use crate::storage::guards::IS_LEASE_VALID;
+use crate::{Database, DatabaseError, Result, webhook_events};
 use import::ensure_name_unused;
 
 #[cfg(any(test, feature = "test-util"))]
 pub use import::plan_import;
 pub use import::{Import, abandon_import, begin_import, find_import, finish_import, replan_import};
 pub use lineage::{Descendant, descendants, parent_of};
-pub use state::{RepositoryState, state};
 pub use summary::{RepositorySummary, fork_summaries, summaries, summary};
 pub use trued_model::fleet::MAX_REPLICATION_FACTOR;
-
-pub(crate) use state::StateRead;
 
 pub mod forking;
 mod import;
 mod lineage;
-mod state;
 mod summary;
 
 /// Maximum number of IDs per query.
@@ -50,24 +53,13 @@ pub async fn by_name(db: &Database, name: &str) -> Result<Option<Repository>> {
     .bind(name)
     .fetch_optional()
     .await
-    .sql_context("looking up a repository")
 }
 
 /// Returns the repository with this ID, even if it is removed.
 pub async fn by_id(db: &Database, id: RepositoryId) -> Result<Option<Repository>> {
     // Avoids `by_ids`: PostgreSQL replans a statement with a short array on every call, and every
     // push and attempt calls this.
-    db.read(
-        r"/* repositories::by_id */
-          SELECT id, name, object_format, bytes, replication_factor, voter_count, version,
-                 checksum, checksum_key, push_epoch, repair_epoch, write_lock_until, removed_at
-            FROM repositories
-           WHERE id = $1",
-    )
-    .bind(id)
-    .fetch_optional()
-    .await
-    .sql_context("looking up a repository")
+    db.read(BY_ID).bind(id).fetch_optional().await
 }
 
 /// Returns the repositories with these IDs in no particular order, omitting unknown IDs.
@@ -76,19 +68,7 @@ pub async fn by_id(db: &Database, id: RepositoryId) -> Result<Option<Repository>
 /// Fails if there are more than 10,000 IDs.
 pub async fn by_ids(db: &Database, ids: &[RepositoryId]) -> Result<Vec<Repository>> {
     let ids = checked_ids(ids)?;
-    let sql = db.engine().sql(
-        r"/* repositories::by_ids, sqlite */
-          SELECT id, name, object_format, bytes, replication_factor, voter_count, version,
-                 checksum, checksum_key, push_epoch, repair_epoch, write_lock_until, removed_at
-            FROM repositories
-           WHERE id IN (SELECT value FROM json_each($1))",
-        r"/* repositories::by_ids, postgres */
-          SELECT id, name, object_format, bytes, replication_factor, voter_count, version,
-                 checksum, checksum_key, push_epoch, repair_epoch, write_lock_until, removed_at
-            FROM repositories
-           WHERE id = ANY($1)",
-    );
-    db.read(sql).bind(&ids).fetch_all().await.sql_context("looking up repositories")
+    db.read(BY_IDS).bind(&ids).fetch_all().await
 }
 
 /// Returns the names to show for these IDs, omitting unknown ones. A removed repository has its
@@ -101,18 +81,11 @@ pub async fn display_names(
     ids: &[RepositoryId],
 ) -> Result<BTreeMap<RepositoryId, String>> {
     let ids = checked_ids(ids)?;
-    let sql = db.engine().sql(
-        r"/* repositories::display_names, sqlite */
-          SELECT id, COALESCE(removed_name, name)
-            FROM repositories
-           WHERE id IN (SELECT value FROM json_each($1))",
-        r"/* repositories::display_names, postgres */
-          SELECT id, COALESCE(removed_name, name)
-            FROM repositories
-           WHERE id = ANY($1)",
-    );
-    let rows: Vec<(RepositoryId, String)> =
-        db.read(sql).bind(&ids).fetch_all().await.sql_context("looking up repository names")?;
+    let sql = r"/* repositories::display_names */
+        SELECT id, COALESCE(removed_name, name)
+          FROM repositories
+         WHERE id {IN $1}";
+    let rows: Vec<(RepositoryId, String)> = db.read(sql).bind(&ids).fetch_all().await?;
     Ok(rows.into_iter().collect())
 }
 
@@ -126,8 +99,7 @@ pub async fn pin_head(db: &Database, id: RepositoryId) -> Result<()> {
     )
     .bind(id)
     .execute()
-    .await
-    .sql_context("pinning the default branch")?;
+    .await?;
     Ok(())
 }
 
@@ -140,7 +112,6 @@ pub async fn is_head_pinned(db: &Database, id: RepositoryId) -> Result<bool> {
     .bind(id)
     .scalar()
     .await
-    .sql_context("checking whether the default branch is pinned")
 }
 
 pub async fn created_at(db: &Database, id: RepositoryId) -> Result<Option<Timestamp>> {
@@ -153,7 +124,6 @@ pub async fn created_at(db: &Database, id: RepositoryId) -> Result<Option<Timest
     .bind(id)
     .optional_scalar()
     .await
-    .sql_context("reading a repository's creation time")
 }
 
 /// Returns up to `limit` arbitrary repositories, and as many again from one fileserver. Includes
@@ -183,31 +153,21 @@ pub async fn sample(
         .bind(fileserver)
         .bind(limit)
         .fetch_all()
-        .await
-        .sql_context("sampling repositories")?;
+        .await?;
     Ok(rows.into_iter().map(|(id,)| id).collect())
 }
 
 /// Returns a page of repositories with names after `after`, omitting removed ones. Sorts by bytes,
 /// so that common prefixes stay together under any collation.
 pub async fn page(db: &Database, after: &str, limit: i64) -> Result<Vec<Repository>> {
-    let sql = db.engine().sql(
-        r"/* repositories::page, sqlite */
-          SELECT id, name, object_format, bytes, replication_factor, voter_count, version,
-                 checksum, checksum_key, push_epoch, repair_epoch, write_lock_until, removed_at
-            FROM repositories
-           WHERE name > $1 AND removed_at IS NULL
-           ORDER BY name
-           LIMIT $2",
-        r#"/* repositories::page, postgres */
-           SELECT id, name, object_format, bytes, replication_factor, voter_count, version,
-                  checksum, checksum_key, push_epoch, repair_epoch, write_lock_until, removed_at
-             FROM repositories
-            WHERE name COLLATE "C" > $1 AND removed_at IS NULL
-            ORDER BY name COLLATE "C"
-            LIMIT $2"#,
-    );
-    db.read(sql).bind(after).bind(limit).fetch_all().await.sql_context("listing repositories")
+    let sql = r#"/* repositories::page */
+        SELECT id, name, object_format, bytes, replication_factor, voter_count, version,
+               checksum, checksum_key, push_epoch, repair_epoch, write_lock_until, removed_at
+          FROM repositories
+         WHERE name {postgres: COLLATE "C"} > $1 AND removed_at IS NULL
+         ORDER BY name {postgres: COLLATE "C"}
+         LIMIT $2"#;
+    db.read(sql).bind(after).bind(limit).fetch_all().await
 }
 
 /// Returns all replicas of these repositories.
@@ -216,23 +176,14 @@ pub async fn page(db: &Database, after: &str, limit: i64) -> Result<Vec<Reposito
 /// Fails if there are more than 10,000 IDs.
 pub async fn replicas_of(db: &Database, ids: &[RepositoryId]) -> Result<Vec<Replica>> {
     let ids = checked_ids(ids)?;
-    let sql = db.engine().sql(
-        r"/* repositories::replicas_of, sqlite */
-          SELECT repository_id, fileserver_id, state, version, checksum, checksum_key, in_sync,
-                 out_of_sync_since, bytes, verified_at, corruption, copied_from, base_id,
-                 shared_bytes
-            FROM replicas
-           WHERE repository_id IN (SELECT value FROM json_each($1))
-           ORDER BY repository_id, fileserver_id",
-        r"/* repositories::replicas_of, postgres */
-          SELECT repository_id, fileserver_id, state, version, checksum, checksum_key, in_sync,
-                 out_of_sync_since, bytes, verified_at, corruption, copied_from, base_id,
-                 shared_bytes
-            FROM replicas
-           WHERE repository_id = ANY($1)
-           ORDER BY repository_id, fileserver_id",
-    );
-    db.read(sql).bind(&ids).fetch_all().await.sql_context("reading replicas")
+    let sql = r"/* repositories::replicas_of */
+        SELECT repository_id, fileserver_id, state, version, checksum, checksum_key, in_sync,
+               out_of_sync_since, bytes, verified_at, corruption, copied_from, base_id,
+               shared_bytes
+          FROM replicas
+         WHERE repository_id {IN $1}
+         ORDER BY repository_id, fileserver_id";
+    db.read(sql).bind(&ids).fetch_all().await
 }
 
 fn checked_ids(ids: &[RepositoryId]) -> Result<Ids> {
@@ -251,7 +202,7 @@ fn checked_ids(ids: &[RepositoryId]) -> Result<Ids> {
 /// Fails if the voter count would drop during a push, the factor is 0 or above
 /// [`MAX_REPLICATION_FACTOR`], or the repository does not exist.
 pub async fn set_replication_factor(
-    db: &Database,
+    db: &dyn Transactional,
     id: RepositoryId,
     replication_factor: u32,
 ) -> Result<Repository> {
@@ -264,7 +215,7 @@ pub async fn set_replication_factor(
 /// # Errors
 /// As [`set_replication_factor`]. Also returns [`DatabaseError::Rejected`] if the attempt has lost
 /// its lease, the factor has changed since planning, or the goal may no longer return that value.
-pub async fn apply_factor_change(db: &Database, attempt: &Attempt) -> Result<Repository> {
+pub async fn apply_factor_change(db: &dyn Transactional, attempt: &Attempt) -> Result<Repository> {
     let (Some(id), Some(change)) = (attempt.plan.repository_id, attempt.plan.factor_change) else {
         return Err(DatabaseError::Rejected("the plan has no replication factor".to_owned()));
     };
@@ -272,7 +223,7 @@ pub async fn apply_factor_change(db: &Database, attempt: &Attempt) -> Result<Rep
 }
 
 async fn update_replication_factor(
-    db: &Database,
+    db: &dyn Transactional,
     id: RepositoryId,
     replication_factor: u32,
     planned: Option<(&Attempt, FactorChange)>,
@@ -318,8 +269,7 @@ async fn check_plan_is_current(
         .bind(attempt.id)
         .bind(attempt.epoch)
         .fetch_optional()
-        .await
-        .sql_context("checking a planned replication factor")?;
+        .await?;
 
     let reject = |reason: String| Err(DatabaseError::Rejected(reason));
     let Some((desired_factor, is_goal_edited)) = current else {
@@ -331,16 +281,7 @@ async fn check_plan_is_current(
     if desired_factor != Some(change.to.into()) {
         return reject(format!("the goal no longer returns replication factor {}", change.to));
     }
-    let minimum: i64 = tx
-        .query(
-            r"/* repositories::minimum_factor */
-              SELECT min_replication_factor
-                FROM fleet_settings
-               WHERE id = 1",
-        )
-        .scalar()
-        .await
-        .sql_context("reading the minimum replication factor")?;
+    let minimum: i64 = tx.query(fleet_settings::MINIMUM).scalar().await?;
     if i64::from(change.to) < minimum {
         return reject(format!("the fleet's minimum replication factor is now {minimum}"));
     }
@@ -351,12 +292,11 @@ async fn check_plan_is_current(
 }
 
 async fn try_set_replication_factor(
-    db: &Database,
+    db: &dyn Transactional,
     id: RepositoryId,
     replication_factor: u32,
     planned: Option<(&Attempt, FactorChange)>,
 ) -> Result<Repository> {
-    let context = "setting the replication factor";
     let mut tx = Tx::begin(db).await?;
     let before = lock_live(&mut tx, id).await?.ok_or_else(|| not_found(id))?;
     if let Some((attempt, change)) = planned {
@@ -379,8 +319,7 @@ async fn try_set_replication_factor(
     .bind(i64::from(replication_factor))
     .bind(i64::from(voter_count))
     .execute()
-    .await
-    .sql_context(context)?;
+    .await?;
     if planned.is_none() && replication_factor != before.replication_factor {
         // Repairs that follow an operator's decision must not look like a conflict of goals.
         tx.query(
@@ -391,8 +330,7 @@ async fn try_set_replication_factor(
         )
         .bind(id)
         .execute()
-        .await
-        .sql_context(context)?;
+        .await?;
     }
 
     // The voter count must not change during a push.
@@ -404,71 +342,8 @@ async fn try_set_replication_factor(
     Ok(after.unwrap_or(before))
 }
 
-/// Locks and returns a repository row. Must precede any write to its replicas, epochs, version or
-/// voter count.
-pub(crate) async fn lock(tx: &mut Tx, id: RepositoryId) -> Result<Option<Repository>> {
-    let sql = tx.engine().sql(
-        r"/* repositories::lock, sqlite */
-          SELECT id, name, object_format, bytes, replication_factor, voter_count, version,
-                 checksum, checksum_key, push_epoch, repair_epoch, write_lock_until, removed_at
-            FROM repositories
-           WHERE id = $1",
-        r"/* repositories::lock, postgres */
-          SELECT id, name, object_format, bytes, replication_factor, voter_count, version,
-                 checksum, checksum_key, push_epoch, repair_epoch, write_lock_until, removed_at
-            FROM repositories
-           WHERE id = $1
-             FOR NO KEY UPDATE",
-    );
-    tx.query(sql).bind(id).fetch_optional().await.sql_context("locking a repository")
-}
-
-/// Like [`lock`], but treats a removed repository as absent.
-pub(crate) async fn lock_live(tx: &mut Tx, id: RepositoryId) -> Result<Option<Repository>> {
-    Ok(lock(tx, id).await?.filter(|row| row.removed_at.is_none()))
-}
-
 fn not_found(id: RepositoryId) -> DatabaseError {
     DatabaseError::Rejected(format!("repository {id} does not exist"))
-}
-
-/// Locks repository rows in ID order. Does nothing on SQLite, where the transaction already locks
-/// the file.
-pub(crate) async fn lock_all(tx: &mut Tx, ids: &Ids) -> Result<()> {
-    if tx.engine() == Engine::Sqlite {
-        return Ok(());
-    }
-
-    tx.query(
-        r"/* repositories::lock_all, postgres */
-          SELECT id
-            FROM repositories
-           WHERE id = ANY($1::bigint[])
-           ORDER BY id
-             FOR NO KEY UPDATE",
-    )
-    .bind(ids)
-    .execute()
-    .await
-    .sql_context("locking repositories")?;
-    Ok(())
-}
-
-/// Returns whether a push is open. The result stays valid until the transaction ends if the
-/// repository row is locked.
-pub(crate) async fn push_is_open(tx: &mut Tx, id: RepositoryId) -> Result<bool> {
-    let open: i64 = tx
-        .query(
-            r"/* repositories::push_is_open */
-              SELECT count(*)
-                FROM pushes
-               WHERE repository_id = $1 AND state = 'open'",
-        )
-        .bind(id)
-        .scalar()
-        .await
-        .sql_context("checking for an open push")?;
-    Ok(open > 0)
 }
 
 /// How long a lost purge attempt blocks an undelete. Its worker may still be running, and its
@@ -480,8 +355,35 @@ const LOST_PURGE_GRACE: Duration = Duration::from_mins(2);
 ///
 /// # Errors
 /// Fails if the repository does not exist.
-pub async fn remove(db: &Database, id: RepositoryId) -> Result<Repository> {
+pub async fn remove(db: &dyn Transactional, id: RepositoryId) -> Result<Repository> {
     retry_conflicts(|| try_remove(db, id, None)).await
+}
+
+/// A removal that an operator or a client has requested.
+#[derive(Debug)]
+pub struct RequestedRemoval<'a> {
+    id: RepositoryId,
+    name: &'a str,
+    pub replica_count: usize,
+}
+
+impl<'a> RequestedRemoval<'a> {
+    /// Reads what the audit entry records. Changes nothing.
+    pub async fn prepare(db: &Database, id: RepositoryId, name: &'a str) -> Result<Self> {
+        Ok(Self { id, name, replica_count: replicas_of(db, &[id]).await?.len() })
+    }
+
+    /// Runs [`remove`] in one transaction with its audit entry.
+    pub async fn commit(self, db: &Database, actor: &str, reason: &str) -> Result<()> {
+        let audited = db.with_audit(&AuditEvent {
+            actor,
+            action: AuditAction::RepoRemove,
+            subject: self.name,
+            reason: Some(reason),
+            detail: serde_json::json!({ "id": self.id, "replicas": self.replica_count }),
+        });
+        remove(&audited, self.id).await.map(drop)
+    }
 }
 
 /// Like [`remove`], for an attempt whose goal returned the repository after `checked` was read.
@@ -490,7 +392,7 @@ pub async fn remove(db: &Database, id: RepositoryId) -> Result<Repository> {
 /// Also returns [`DatabaseError::Rejected`] if the repository was pushed to or renamed since, or
 /// the attempt has lost its lease.
 pub async fn remove_if_unchanged(
-    db: &Database,
+    db: &dyn Transactional,
     checked: &Repository,
     attempt: &Attempt,
 ) -> Result<Repository> {
@@ -504,21 +406,8 @@ async fn check_removal_is_current(
     checked: &Repository,
     attempt: &Attempt,
 ) -> Result<()> {
-    let has_lease: bool = tx
-        .query(
-            r"/* repositories::check_removal_is_current */
-              SELECT EXISTS (SELECT 1
-                               FROM attempts
-                              WHERE id = $1
-                                AND epoch = $2
-                                AND state = 'running'
-                                AND lease_until >= (SELECT now FROM clock))",
-        )
-        .bind(attempt.id)
-        .bind(attempt.epoch)
-        .scalar()
-        .await
-        .sql_context("checking a planned removal")?;
+    let has_lease: bool =
+        tx.query(IS_LEASE_VALID).bind(attempt.id).bind(attempt.epoch).scalar().await?;
     let reason = if !has_lease {
         "the attempt has lost its lease"
     } else if current.version != checked.version || current.name != checked.name {
@@ -530,12 +419,11 @@ async fn check_removal_is_current(
 }
 
 async fn try_remove(
-    db: &Database,
+    db: &dyn Transactional,
     id: RepositoryId,
     planned: Option<(&Repository, &Attempt)>,
 ) -> Result<Repository> {
-    let context = "removing a repository";
-    let mut tx = Tx::begin(db).await?;
+    let mut tx = RouteChange::begin(db, id).await?;
     let before = lock_live(&mut tx, id).await?.ok_or_else(|| not_found(id))?;
     if let Some((checked, attempt)) = planned {
         check_removal_is_current(&mut tx, &before, checked, attempt).await?;
@@ -564,7 +452,7 @@ async fn try_remove(
              SET state = 'removing', state_since = (SELECT now FROM clock)
            WHERE repository_id = $1 AND state <> 'removing'",
     ] {
-        tx.query(sql).bind(id).execute().await.sql_context(context)?;
+        tx.query(sql).bind(id).execute().await?;
     }
 
     if let Some((_, attempt)) = planned {
@@ -578,10 +466,10 @@ async fn try_remove(
         .bind(id)
         .bind(attempt.finding_id)
         .execute()
-        .await
-        .sql_context(context)?;
+        .await?;
     }
     removal_markers::enqueue(&mut tx, id, MarkerKind::Removed).await?;
+    webhook_events::repositories::add_removed(&mut tx, id, &before.name).await?;
     backups::request_in_tx(&mut tx, id, BackupKind::Incremental).await?;
     tombstone_if_empty(&mut tx, id).await?;
     tx.commit().await?;
@@ -594,7 +482,7 @@ async fn try_remove(
 /// # Errors
 /// Fails if the repository is not removed, the name is used by a repository or an import, a purge
 /// may be running, or no healthy replica remains.
-pub async fn undelete(db: &Database, id: RepositoryId, name: &str) -> Result<Repository> {
+pub async fn undelete(db: &dyn Transactional, id: RepositoryId, name: &str) -> Result<Repository> {
     retry_conflicts(|| try_undelete(db, id, name)).await
 }
 
@@ -604,8 +492,12 @@ pub async fn check_undelete(db: &Database, id: RepositoryId, name: &str) -> Resu
 }
 
 /// Locks the repository and checks the preconditions of [`undelete`].
-async fn begin_undelete(db: &Database, id: RepositoryId, name: &str) -> Result<Tx> {
-    let mut tx = Tx::begin(db).await?;
+async fn begin_undelete(
+    db: &dyn Transactional,
+    id: RepositoryId,
+    name: &str,
+) -> Result<RouteChange> {
+    let mut tx = RouteChange::begin(db, id).await?;
     let is_removed = lock(&mut tx, id).await?.is_some_and(|row| row.removed_at.is_some());
     if !is_removed {
         return Err(DatabaseError::Rejected(format!(
@@ -617,10 +509,10 @@ async fn begin_undelete(db: &Database, id: RepositoryId, name: &str) -> Result<T
     Ok(tx)
 }
 
-async fn try_undelete(db: &Database, id: RepositoryId, name: &str) -> Result<Repository> {
-    let context = "restoring a repository";
+async fn try_undelete(db: &dyn Transactional, id: RepositoryId, name: &str) -> Result<Repository> {
     let mut tx = begin_undelete(db, id, name).await?;
 
+    webhook_events::repositories::add_created(&mut tx, id, name).await?;
     // The marker and the former name are read from columns that the update below clears.
     removal_markers::enqueue(&mut tx, id, MarkerKind::Undeleted).await?;
     backups::request_in_tx(&mut tx, id, BackupKind::Incremental).await?;
@@ -638,8 +530,7 @@ async fn try_undelete(db: &Database, id: RepositoryId, name: &str) -> Result<Rep
     .bind(id)
     .bind(name)
     .execute()
-    .await
-    .sql_context(context)?;
+    .await?;
 
     tx.query(
         r"/* repositories::undelete_replicas */
@@ -654,8 +545,7 @@ async fn try_undelete(db: &Database, id: RepositoryId, name: &str) -> Result<Rep
     )
     .bind(id)
     .execute()
-    .await
-    .sql_context(context)?;
+    .await?;
 
     // Inventory comparisons skipped these replicas while the repository was removed.
     tx.query(
@@ -670,8 +560,7 @@ async fn try_undelete(db: &Database, id: RepositoryId, name: &str) -> Result<Rep
     )
     .bind(id)
     .execute()
-    .await
-    .sql_context(context)?;
+    .await?;
 
     let after = lock(&mut tx, id).await?;
     tx.commit().await?;
@@ -701,8 +590,7 @@ async fn ensure_restorable(tx: &mut Tx, id: RepositoryId) -> Result<()> {
         .bind(id)
         .bind(Millis::from(LOST_PURGE_GRACE))
         .fetch_one()
-        .await
-        .sql_context("checking a removed repository's replicas")?;
+        .await?;
     if healthy == 0 {
         return Err(DatabaseError::Rejected(format!(
             "repository {id} has no healthy replica left"
@@ -721,7 +609,7 @@ async fn ensure_restorable(tx: &mut Tx, id: RepositoryId) -> Result<()> {
 ///
 /// # Errors
 /// Fails if the repository does not exist or the name is used by a repository or an import.
-pub async fn rename(db: &Database, id: RepositoryId, name: &str) -> Result<()> {
+pub async fn rename(db: &dyn Transactional, id: RepositoryId, name: &str) -> Result<()> {
     retry_conflicts(|| try_rename(db, id, name)).await
 }
 
@@ -731,15 +619,14 @@ pub async fn check_rename(db: &Database, id: RepositoryId, name: &str) -> Result
 }
 
 /// Locks the repository and checks the preconditions of [`rename`].
-async fn begin_rename(db: &Database, id: RepositoryId, name: &str) -> Result<Tx> {
-    let mut tx = Tx::begin(db).await?;
+async fn begin_rename(db: &dyn Transactional, id: RepositoryId, name: &str) -> Result<RouteChange> {
+    let mut tx = RouteChange::begin(db, id).await?;
     lock_live(&mut tx, id).await?.ok_or_else(|| not_found(id))?;
     ensure_name_available(&mut tx, name).await?;
     Ok(tx)
 }
 
-async fn try_rename(db: &Database, id: RepositoryId, name: &str) -> Result<()> {
-    let context = "renaming a repository";
+async fn try_rename(db: &dyn Transactional, id: RepositoryId, name: &str) -> Result<()> {
     let mut tx = begin_rename(db, id, name).await?;
     record_former_name(&mut tx, id).await?;
     // What the placement rules allowed under the old name says nothing about the new one.
@@ -753,8 +640,7 @@ async fn try_rename(db: &Database, id: RepositoryId, name: &str) -> Result<()> {
     .bind(id)
     .bind(name)
     .execute()
-    .await
-    .sql_context(context)?;
+    .await?;
 
     backups::request_in_tx(&mut tx, id, BackupKind::Incremental).await?;
     // Verification rewrites the name in each replica's metadata, which a database rebuild depends
@@ -771,8 +657,7 @@ async fn try_rename(db: &Database, id: RepositoryId, name: &str) -> Result<()> {
     )
     .bind(id)
     .execute()
-    .await
-    .sql_context(context)?;
+    .await?;
     tx.commit().await
 }
 
@@ -789,8 +674,7 @@ async fn ensure_name_available(tx: &mut Tx, name: &str) -> Result<()> {
         )
         .bind(name)
         .scalar()
-        .await
-        .sql_context("checking for an import with the same name")?;
+        .await?;
     if importing > 0 {
         return Err(DatabaseError::Rejected(format!("an import of {name} is in progress")));
     }
@@ -818,8 +702,7 @@ async fn record_former_name(tx: &mut Tx, id: RepositoryId) -> Result<()> {
     )
     .bind(id)
     .execute()
-    .await
-    .sql_context("recording a former repository name")?;
+    .await?;
     Ok(())
 }
 
@@ -835,8 +718,7 @@ pub async fn had_name(db: &Database, id: RepositoryId, name: &str) -> Result<boo
         .bind(id)
         .bind(name)
         .scalar()
-        .await
-        .sql_context("reading former repository names")?;
+        .await?;
     Ok(known > 0)
 }
 
@@ -857,7 +739,6 @@ pub async fn removed_by_name(db: &Database, name: &str) -> Result<Vec<Repository
     .bind(name)
     .fetch_all()
     .await
-    .sql_context("looking up removed repositories")
 }
 
 /// Returns a page of removed repositories with IDs above `after`, each under its last name.
@@ -881,5 +762,4 @@ pub async fn removed_page(
     .bind(limit)
     .fetch_all()
     .await
-    .sql_context("listing removed repositories")
 }

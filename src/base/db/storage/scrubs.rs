@@ -8,23 +8,23 @@ use std::collections::BTreeMap;
 use trued_model::Timestamp;
 use trued_model::id::{FileserverId, RepositoryId};
 
-use crate::engine::transaction::{Tx, retry_conflicts};
-use crate::{Database, Result, SqlContext, lfs, repositories};
+use super::lfs;
+use crate::engine::transaction::{Transactional, Tx, retry_conflicts};
+use crate::{Database, Result, repository_lock};
 
 /// The value of `replicas.scrubbed_at` while a requested scrub is pending.
 pub const REQUESTED: Timestamp = Timestamp::EPOCH;
 
 /// Marks a repository's live and leaving replicas and its LFS objects as due for a scrub. Returns
 /// the number of replicas. `goals` names the goals whose repair is a scrub.
-pub async fn request(db: &Database, id: RepositoryId, goals: &[String]) -> Result<u64> {
+pub async fn request(db: &dyn Transactional, id: RepositoryId, goals: &[String]) -> Result<u64> {
     retry_conflicts(|| try_request(db, id, goals)).await
 }
 
-async fn try_request(db: &Database, id: RepositoryId, goals: &[String]) -> Result<u64> {
-    let context = "requesting a scrub";
+async fn try_request(db: &dyn Transactional, id: RepositoryId, goals: &[String]) -> Result<u64> {
     let mut tx = Tx::begin(db).await?;
     // The lock order is the repository first, then its replicas.
-    repositories::lock(&mut tx, id).await?;
+    repository_lock::lock(&mut tx, id).await?;
     let replicas = tx
         .query(
             r"/* scrubs::request */
@@ -35,8 +35,7 @@ async fn try_request(db: &Database, id: RepositoryId, goals: &[String]) -> Resul
         .bind(id)
         .bind(REQUESTED)
         .execute()
-        .await
-        .sql_context(context)?;
+        .await?;
 
     lfs::request_scrub(&mut tx, id).await?;
     clear_backoff(&mut tx, id, goals).await?;
@@ -65,8 +64,7 @@ pub(crate) async fn clear_backoff(tx: &mut Tx, id: RepositoryId, goals: &[String
         .bind(id)
         .bind(goal)
         .execute()
-        .await
-        .sql_context("resetting the backoff of a finding")?;
+        .await?;
     }
     Ok(())
 }
@@ -86,7 +84,6 @@ pub async fn last_scrub_times(
         )
         .bind(id)
         .fetch_all()
-        .await
-        .sql_context("reading scrub times")?;
+        .await?;
     Ok(rows.into_iter().collect())
 }

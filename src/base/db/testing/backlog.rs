@@ -7,7 +7,8 @@ use trued_model::grant::{Component, Role};
 use trued_model::key::PublicKey;
 
 use crate::scratch::ScratchDatabase;
-use crate::{Database, Result, SqlContext as _, fileservers};
+use crate::topology::fileservers;
+use crate::{Database, Result};
 
 /// Size of a synthetic backlog.
 ///
@@ -46,7 +47,6 @@ impl SyntheticBacklog {
             let rack = format!("rack-{}", number % (self.fileservers / 3).max(1));
             fileservers::add(db, &name, &rack, "https://127.0.0.1:1", &component).await?;
         }
-        let context = "populating a test database";
         db.write(
             r"/* backlog::online */
               UPDATE fileservers
@@ -57,8 +57,7 @@ impl SyntheticBacklog {
                      seen_at = (SELECT now FROM clock)",
         )
         .execute()
-        .await
-        .sql_context(context)?;
+        .await?;
         db.write(
             r"/* backlog::repositories */
               INSERT INTO repositories
@@ -77,8 +76,7 @@ impl SyntheticBacklog {
         .bind(self.due)
         .bind(&[1_u8; 32][..])
         .execute()
-        .await
-        .sql_context(context)?;
+        .await?;
         for step in [0_i64, 4] {
             db.write(
                 r"/* backlog::replicas */
@@ -91,8 +89,7 @@ impl SyntheticBacklog {
             .bind(step)
             .bind(self.fileservers)
             .execute()
-            .await
-            .sql_context(context)?;
+            .await?;
         }
         self.insert_findings(db).await
     }
@@ -105,8 +102,7 @@ impl SyntheticBacklog {
                  SET seen_at = (SELECT now FROM clock)",
         )
         .execute()
-        .await
-        .sql_context("recording test heartbeats")?;
+        .await?;
         Ok(())
     }
 
@@ -125,8 +121,7 @@ impl SyntheticBacklog {
                WHERE r.id <= 20 AND f.name = 'fs-1'",
         )
         .execute()
-        .await
-        .sql_context("populating a test database")?;
+        .await?;
         Ok(())
     }
 
@@ -169,8 +164,7 @@ impl SyntheticBacklog {
             .bind(minute - age)
             .bind(busy)
             .execute()
-            .await
-            .sql_context("populating a test database")?;
+            .await?;
         }
         let text = "/* backlog::analyze_traffic, postgres */ VACUUM (ANALYZE) traffic";
         super::maintain(db, text).await
@@ -199,8 +193,7 @@ impl SyntheticBacklog {
         .bind(self.due)
         .bind(self.fileservers)
         .execute()
-        .await
-        .sql_context("populating a test database")?;
+        .await?;
         Ok(())
     }
 }
@@ -231,8 +224,7 @@ impl ScratchDatabase {
             .bind(first)
             .bind(last)
             .execute()
-            .await
-            .sql_context("setting up test findings")?;
+            .await?;
         Ok(())
     }
 
@@ -247,8 +239,7 @@ impl ScratchDatabase {
             )
             .bind(Millis::from(by))
             .execute()
-            .await
-            .sql_context("setting up test findings")?;
+            .await?;
         Ok(())
     }
 }

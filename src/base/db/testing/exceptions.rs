@@ -2,7 +2,8 @@
 
 use trued_model::exception::Effect;
 
-use crate::{Database, exceptions};
+use crate::Database;
+use crate::policy::exceptions;
 
 /// Adds an exception for an hour.
 pub async fn add(db: &Database, effect: Effect) {

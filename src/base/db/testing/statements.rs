@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use crate::Engine;
+use crate::engine::{markers, query};
 
 /// A statement and the label from its leading comment.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -12,8 +13,8 @@ pub struct Statement {
 }
 
 impl Statement {
-    /// Whether the statement runs, as it is written, on a fleet's database of this engine.
-    pub fn is_for(&self, engine: Engine) -> bool {
+    /// Whether the statement runs on a fleet's database of this engine.
+    fn is_for(&self, engine: Engine) -> bool {
         let other_engine = engine.sql(", postgres", ", sqlite");
         !(self.label.ends_with(other_engine) || self.is_for_simulation() || self.is_template())
     }
@@ -60,6 +61,17 @@ fn literal_at(source: &str, quote: usize) -> &str {
     text
 }
 
+/// Returns the statements for a fleet's database, as this engine receives them.
+pub fn statements_for(engine: Engine) -> Vec<Statement> {
+    let mut statements = statements();
+    statements.retain(|statement| statement.is_for(engine));
+    for statement in &mut statements {
+        statement.text = markers::expand(&statement.text, engine).into_owned();
+    }
+    statements
+}
+
+/// Returns all statements as they are written.
 pub fn statements() -> Vec<Statement> {
     let mut files = Vec::new();
     collect_sources(Path::new(env!("CARGO_MANIFEST_DIR")), &mut files);
@@ -69,8 +81,7 @@ pub fn statements() -> Vec<Statement> {
         let code = source.lines().filter(|line| !line.trim_start().starts_with("//"));
         let source = code.collect::<Vec<_>>().join("\n");
         for text in literals(&source) {
-            let label =
-                text.trim_start_matches("/* ").split(" */").next().unwrap_or_default().to_owned();
+            let label = query::label(&text).to_owned();
             statements.push(Statement { label, text });
         }
     }

@@ -12,8 +12,9 @@ use std::path::Path;
 use sqlx::{Connection as _, PgConnection};
 
 use crate::engine::schema;
+use crate::error::SqlContext as _;
 use crate::scratch::{self, Location, ScratchDatabase};
-use crate::{Database, Engine, Result, SqlContext as _};
+use crate::{Database, Engine, Result};
 
 impl ScratchDatabase {
     /// Copies the template to a temporary file.
@@ -126,7 +127,7 @@ async fn prepare_for_copying(db: &Database) -> Result<()> {
     scratch::prepare(db).await?;
     if db.engine() == Engine::Sqlite {
         let checkpoint = db.write("PRAGMA wal_checkpoint(TRUNCATE)");
-        let is_busy: bool = checkpoint.scalar().await.sql_context("checkpointing the template")?;
+        let is_busy: bool = checkpoint.scalar().await?;
         assert!(!is_busy, "a reader blocked the template's checkpoint");
     }
     Ok(())

@@ -15,8 +15,9 @@ use super::{
     evaluate, execute, fileservers, merge, merge_target, next_tick, on_each_engine, query_i64,
     repository, repository_rows, violation,
 };
-use crate::findings::{self, MergeParams};
-use crate::{Database, attempts, leases};
+use crate::Database;
+use crate::reconcile::findings::MergeParams;
+use crate::reconcile::{attempts, leases};
 
 const MINUTE: Duration = Duration::from_mins(1);
 pub(super) const STEPS: &[&str] = &["replicate"];
@@ -39,7 +40,7 @@ fn plan(repository: RepositoryId, destination: FileserverId) -> Plan {
 }
 
 async fn ready(db: &Database) -> Vec<Finding> {
-    findings::class_head(db, PriorityClass::Common, 1_000, 0).await.unwrap()
+    crate::testing::class_head(db, PriorityClass::Common, 1_000, 0).await.unwrap()
 }
 
 /// Creates repositories with one open finding each and replicas on two of three fileservers. The
@@ -73,7 +74,7 @@ pub(super) fn ending(event: AttemptEvent) -> AttemptOutcome {
 }
 
 async fn finding(db: &Database, attempt: &Attempt) -> Finding {
-    let of = findings::for_repository(db, attempt.plan.repository_id.unwrap()).await.unwrap();
+    let of = crate::testing::findings_of(db, attempt.plan.repository_id.unwrap()).await.unwrap();
     of.into_iter().find(|finding| finding.id == attempt.finding_id).unwrap()
 }
 
@@ -590,7 +591,7 @@ on_each_engine! {
             AttemptOutcome { event, message: String::new(), bytes: ByteSize::ZERO, blame: None };
         attempts::finish(db, running.id, running.epoch, &outcome, Duration::ZERO).await.unwrap();
         let affected =
-            async |since| crate::change_probes::goals_affected_by_repairs(db, since).await.unwrap();
+            async |since| crate::reconcile::change_probes::goals_affected_by_repairs(db, since).await.unwrap();
         assert!(affected(Timestamp::EPOCH).await.is_empty());
         execute(db, "UPDATE findings SET goal = 'other'").await;
         assert_eq!(affected(Timestamp::EPOCH).await, ["other"]);

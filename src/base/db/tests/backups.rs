@@ -9,8 +9,10 @@ use trued_model::step::Step;
 use trued_model::{ByteSize, Millis, Timestamp};
 
 use super::{evaluate, execute, fileservers, on_each_engine, repository, repository_rows};
-use crate::backups::{self, PendingBackup, WrittenPoint};
-use crate::{Database, attempts, findings, lfs, repositories};
+use crate::Database;
+use crate::reconcile::attempts;
+use crate::storage::backups::{self, PendingBackup, WrittenPoint};
+use crate::storage::{lfs, repositories};
 
 const ID: RepositoryId = RepositoryId(1);
 
@@ -21,7 +23,8 @@ async fn create(db: &Database) {
 
 async fn claim(db: &Database) -> Attempt {
     evaluate(db, "a", &repository_rows([ID.0])).await;
-    let finding = findings::class_head(db, PriorityClass::Common, 1, 0).await.unwrap().remove(0);
+    let finding =
+        crate::testing::class_head(db, PriorityClass::Common, 1, 0).await.unwrap().remove(0);
     let plan = Plan {
         step: Step::BackUp,
         repository_id: Some(ID),

@@ -8,8 +8,10 @@ use trued_model::fleet::Repository;
 use trued_model::id::FileserverId;
 
 use super::{execute, fileservers, on_each_engine, query_i64, repository};
-use crate::replicas::{self, PackStats, ReplicaMeasurement};
-use crate::{Database, bases, drains, flows, maintenance, repositories};
+use crate::Database;
+use crate::storage::replicas::{self, PackStats, ReplicaMeasurement};
+use crate::storage::{bases, maintenance, repositories};
+use crate::topology::{drains, flows};
 
 fn base() -> SharedBase {
     SharedBase { id: "1".repeat(32).parse().unwrap(), bytes: ByteSize::new(90) }

@@ -13,13 +13,15 @@ use trued_model::id::{FileserverId, RepositoryId};
 
 use super::attempts::{STEPS, ending, setup};
 use super::{STATEMENTS, execute, fileservers, query_i64, repository, test_checksum};
-use crate::engine::batches::MAX_LONE_WRITES;
+use crate::engine::batches::{self, MAX_LONE_WRITES};
 use crate::engine::transaction::Tx;
-use crate::removals::{self, QuarantineRecord, RemovalDecision};
-use crate::replicas::WriteOutcome::{RepositoryChanged, StaleEpoch, Written};
-use crate::replicas::{self, PackStats, ReplicaMeasurement, WriteOutcome};
+use crate::reconcile::{attempts, repository_state};
+use crate::storage::guards::WriteOutcome::{self, RepositoryChanged, StaleEpoch, Written};
+use crate::storage::removals::{self, QuarantineRecord, RemovalDecision};
+use crate::storage::replicas::{self, PackStats, ReplicaMeasurement};
+use crate::storage::{prunes, repositories};
 use crate::testing::{OpenTransaction, postgres, scratch_databases};
-use crate::{Database, DatabaseError, Result, attempts, prunes, repositories, route_leases};
+use crate::{Database, DatabaseError, Result, route_leases};
 
 /// Repositories `r0`, `r1`, … with replicas on the first three of four fileservers. Its methods
 /// move the replica on the first fileserver to the fourth, at version 1 and epoch 0.
@@ -44,7 +46,7 @@ impl<'a> Fleet<'a> {
     }
 
     /// The sizes differ by repository, which shows if a member gets another's values.
-    async fn finish_move(&self, id: RepositoryId) -> WriteOutcome {
+    async fn finish_copy(&self, id: RepositoryId) -> WriteOutcome {
         let unpacked_bytes = ByteSize::new(id.0.cast_unsigned());
         let measured = ReplicaMeasurement {
             fileserver_id: self.on[3],
@@ -59,7 +61,7 @@ impl<'a> Fleet<'a> {
             }),
             verified_generation: None,
         };
-        replicas::finish_move(self.db, id, 1, 0, &measured, Some(self.on[0])).await.unwrap()
+        replicas::finish_copy(self.db, id, 1, 0, &measured, Some(self.on[0])).await.unwrap()
     }
 
     async fn begin_removal(&self, id: RepositoryId) -> RemovalDecision {
@@ -73,7 +75,7 @@ impl<'a> Fleet<'a> {
     }
 
     async fn states(&self, id: RepositoryId) -> Vec<ReplicaState> {
-        let state = repositories::state(self.db, id, &[]).await.unwrap().unwrap();
+        let state = repository_state::read(self.db, id, &[]).await.unwrap().unwrap();
         state.replicas.iter().map(|replica| replica.state).collect()
     }
 
@@ -82,7 +84,7 @@ impl<'a> Fleet<'a> {
         let db = self.db;
         let mut counts = Vec::new();
         STATEMENTS.set(0);
-        for state in each(ids, |id| repositories::state(db, id, &self.on)).await {
+        for state in each(ids, |id| repository_state::read(db, id, &self.on)).await {
             assert_eq!(state.unwrap().unwrap().fileservers.len(), 4);
         }
         counts.push(STATEMENTS.take());
@@ -90,7 +92,7 @@ impl<'a> Fleet<'a> {
             assert_eq!(outcome.unwrap(), Written);
         }
         counts.push(STATEMENTS.take());
-        assert_eq!(each(ids, |id| self.finish_move(id)).await, vec![Written; ids.len()]);
+        assert_eq!(each(ids, |id| self.finish_copy(id)).await, vec![Written; ids.len()]);
         counts.push(STATEMENTS.take());
         let decisions = each(ids, |id| self.begin_removal(id)).await;
         assert_eq!(decisions, vec![RemovalDecision::Marked; ids.len()]);
@@ -220,7 +222,7 @@ async fn each_finished_copy_has_its_own_outcome() {
         // The last repository takes part twice.
         let mut ids = fleet.ids.clone();
         ids.push(fleet.ids[6]);
-        let outcomes = each(&ids, |id| fleet.finish_move(id)).await;
+        let outcomes = each(&ids, |id| fleet.finish_copy(id)).await;
         let changed = RepositoryChanged;
         assert_eq!(
             outcomes,
@@ -244,7 +246,7 @@ async fn each_removal_has_its_own_outcome() {
         let fleet = Fleet::new(db, 7).await;
         for &id in &fleet.ids[..6] {
             fleet.begin_copy(id).await.unwrap();
-            fleet.finish_move(id).await;
+            fleet.finish_copy(id).await;
         }
         fleet.disturb().await;
 
@@ -273,10 +275,10 @@ async fn each_reader_gets_its_own_state() {
         let fleet = Fleet::new(db, 4).await;
         fleet.disturb().await;
         let (pushed, with_destination, removed, missing) = tokio::join!(
-            repositories::state(db, fleet.ids[2], &[]),
-            repositories::state(db, fleet.ids[1], &fleet.on[3..]),
-            repositories::state(db, fleet.ids[3], &[]),
-            repositories::state(db, RepositoryId(0), &fleet.on),
+            repository_state::read(db, fleet.ids[2], &[]),
+            repository_state::read(db, fleet.ids[1], &fleet.on[3..]),
+            repository_state::read(db, fleet.ids[3], &[]),
+            repository_state::read(db, RepositoryId(0), &fleet.on),
         );
         let pushed = pushed.unwrap().unwrap();
         assert_eq!(pushed.fence, 6);
@@ -302,7 +304,7 @@ async fn only_the_repository_with_an_outdated_lease_waits() {
         }
         execute(db, "UPDATE route_leases SET expires_at = expires_at + 3600000").await;
         repositories::remove(db, fleet.ids[1]).await.unwrap();
-        let read = |id| db.batches().leases.submit(db, route_leases::LeaseRead(id));
+        let read = |id| batches::read(db, route_leases::LeaseRead(id));
         let waits = each(&fleet.ids, read).await;
         let waits: Vec<_> = waits.into_iter().map(|wait| !wait.unwrap().is_zero()).collect();
         assert_eq!(waits, [false, true, false]);

@@ -5,7 +5,7 @@ use trued_model::branch_rules::{BranchRule, BranchRules};
 use trued_model::id::RepositoryId;
 
 use super::{execute, on_each_engine};
-use crate::branch_rules::{adopt, current, remove, set, version};
+use crate::policy::branch_rules::{adopt, current, remove, set, version};
 
 fn rule(name: &str) -> BranchRule {
     let refs = vec!["refs/heads/main".to_owned()];

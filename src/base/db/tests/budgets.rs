@@ -13,10 +13,10 @@ use super::{
     violation,
 };
 use crate::Database;
-use crate::budgets::{self, GoalBudget};
-use crate::findings::{self, MergeParams};
-use crate::fleet_settings;
-use crate::history::{self, HistoryTable};
+use crate::policy::fleet_settings;
+use crate::reconcile::budgets::{self, GoalBudget};
+use crate::reconcile::findings::{self, MergeParams};
+use crate::reconcile::history::{self, HistoryTable};
 
 const ALLOW_TWO: &str = "UPDATE goal_states SET budget_allowance = 2";
 
@@ -43,7 +43,7 @@ async fn lowerings(db: &Database) -> Vec<(Finding, Plan)> {
     let step = Some(Step::SetReplication);
     merge(db, MergeParams { step, ..merge_target("a", next_tick(db).await) }, &rows).await;
 
-    let mut ready = findings::class_head(db, PriorityClass::Common, 100, 0).await.unwrap();
+    let mut ready = crate::testing::class_head(db, PriorityClass::Common, 100, 0).await.unwrap();
     ready.retain(|finding| finding.evidence[DESIRED_REPLICAS] == 2);
     let planned = ready.into_iter().map(|finding| {
         let plan = Plan {

@@ -8,10 +8,10 @@ use trued_model::id::RepositoryId;
 use super::{
     evaluate, execute, fileservers, on_each_engine, query_i64, repository, repository_rows,
 };
-use crate::candidates::{RefreshSummary, background_scan, populations, refresh};
-use crate::engine::timeouts;
+use crate::engine::Pools;
 use crate::engine::transaction::Tx;
-use crate::{Database, Engine, Pools};
+use crate::reconcile::candidates::{RefreshSummary, background_scan, populations, refresh};
+use crate::{Database, Engine};
 
 /// Creates repositories whose replicas are all healthy.
 async fn healthy_repositories(db: &Database, count: u32) -> Vec<i64> {
@@ -65,7 +65,7 @@ on_each_engine! {
     async fn change_of_zones_makes_the_next_batch_due(db) {
         healthy_repositories(db, 1).await;
         next_batch(db, 2).await;
-        crate::fileservers::set_zone(db, &["rack1".to_owned()], Some("a")).await.unwrap();
+        crate::topology::fileservers::set_zone(db, &["rack1".to_owned()], Some("a")).await.unwrap();
         let batch = background_scan::advance(db, 2, Duration::from_hours(1)).await.unwrap();
         assert!(batch.is_some());
     }
@@ -140,7 +140,7 @@ on_each_engine! {
         assert_eq!(first.until, ids[1]);
         assert_eq!(first.corrected, 1);
         assert_eq!(recount(db).await, 3);
-        let held = crate::fileservers::replica_counts(db).await.unwrap();
+        let held = crate::topology::fileservers::replica_counts(db).await.unwrap();
         assert_eq!(held.iter().map(|(_, replicas)| *replicas).collect::<Vec<_>>(), [4, 4, 4]);
         assert_eq!(query_i64(db, "SELECT value FROM counters WHERE name = 'replicas'").await, 12);
         assert_eq!(
@@ -275,8 +275,8 @@ on_each_engine! {
     async fn runaway_statement_times_out_and_default_is_restored(db) {
         let endless =
             "WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i FROM n) SELECT count(*) FROM n";
-        let mut tx = timeouts::begin(db, Duration::from_millis(100)).await.unwrap();
-        let error = tx.query(endless).execute().await.unwrap_err().to_string();
+        let mut tx = Tx::begin_with_timeout(db, Duration::from_millis(100)).await.unwrap();
+        let error = crate::error::format_chain(&tx.query(endless).execute().await.unwrap_err());
         assert!(error.contains("statement timeout") || error.contains("interrupted"), "{error}");
         drop(tx);
         execute(

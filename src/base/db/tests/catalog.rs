@@ -1,6 +1,7 @@
 //! Tests of fileservers, components, imports, the fleet row and schema versions.
 
 use tokio::task::JoinSet;
+use trued_model::audit::AuditAction;
 use trued_model::checksum::ChecksumKey;
 use trued_model::fleet::{Health, Intent, ObjectFormat};
 use trued_model::grant::{Component, Role};
@@ -12,13 +13,16 @@ use super::{
     component, execute, fileservers, next_tick, on_each_engine, query_i64, repository,
     test_checksum,
 };
-use crate::fleet::{FleetIdentity, ensure};
-use crate::repositories::{
+use crate::access::component_status::{dependency_errors, heartbeats};
+use crate::access::{audit, components};
+use crate::engine::schema::SchemaState;
+use crate::scratch::ScratchDatabase;
+use crate::storage::repositories::{
     abandon_import, by_ids, by_name, find_import, finish_import, page, plan_import, replan_import,
     set_replication_factor,
 };
-use crate::scratch::ScratchDatabase;
-use crate::{Database, DatabaseError, Engine, SchemaState, audit, components};
+use crate::topology::fleet::{FleetIdentity, ensure};
+use crate::{Database, DatabaseError, Engine};
 
 fn rejection<T: std::fmt::Debug>(result: crate::Result<T>) -> String {
     let Err(DatabaseError::Rejected(message)) = result else { panic!("not rejected: {result:?}") };
@@ -51,8 +55,6 @@ fn status(root: &str) -> AgentStatus {
         public_key: component("fs1", 1).public_key,
         locks_removed: 0,
         bytes_per_second: 0,
-        highest_repair_epoch: 0,
-        highest_push_epoch: 0,
         highest_repository: RepositoryId(0),
         saturation: None,
         traffic: trued_model::traffic::TrafficStatus::default(),
@@ -60,13 +62,13 @@ fn status(root: &str) -> AgentStatus {
     }
 }
 
-fn at<'a>(rack: &'a str, url: &'a str) -> crate::fileservers::AgentLocation<'a> {
-    crate::fileservers::AgentLocation { rack, zone: None, url }
+fn at<'a>(rack: &'a str, url: &'a str) -> crate::topology::fileservers::AgentLocation<'a> {
+    crate::topology::fileservers::AgentLocation { rack, zone: None, url }
 }
 
 on_each_engine! {
     async fn rack_adopts_a_zone_and_then_rejects_another(db) {
-        use crate::fileservers::{AgentLocation, add_at, all, set_zone};
+        use crate::topology::fileservers::{AgentLocation, add_at, all, set_zone};
         let in_zone = |zone| AgentLocation { zone: Some(zone), ..at("rack1", "https://a") };
         add_at(db, "fs1", at("rack1", "https://a"), &component("fs1", 1)).await.unwrap();
         add_at(db, "fs2", in_zone("a"), &component("fs2", 2)).await.unwrap();
@@ -84,26 +86,26 @@ on_each_engine! {
 
 on_each_engine! {
     async fn adding_fileserver_is_idempotent_and_updates_url(db) {
-        let id = crate::fileservers::add(db, "fs1", "rack1", "https://a", &component("fs1", 1))
+        let id = crate::topology::fileservers::add(db, "fs1", "rack1", "https://a", &component("fs1", 1))
             .await
             .unwrap();
         assert_eq!(
-            crate::fileservers::add(db, "fs1", "rack1", "https://b", &component("fs1", 1))
+            crate::topology::fileservers::add(db, "fs1", "rack1", "https://b", &component("fs1", 1))
                 .await
                 .unwrap(),
             id
         );
-        let all = crate::fileservers::all(db).await.unwrap();
+        let all = crate::topology::fileservers::all(db).await.unwrap();
         assert_eq!(all.len(), 1);
         assert_eq!(all[0].url.as_str(), "https://b");
         assert_eq!(all[0].rack.as_str(), "rack1");
         assert!(!all[0].counts_for_replication, "no heartbeat yet");
         assert_eq!(all[0].health, Health::Offline, "no heartbeat yet");
         rejection(
-            crate::fileservers::add(db, "fs1", "rack2", "https://b", &component("fs1", 1)).await,
+            crate::topology::fileservers::add(db, "fs1", "rack2", "https://b", &component("fs1", 1)).await,
         );
         rejection(
-            crate::fileservers::add(db, "fs1", "rack1", "https://b", &component("fs1", 2)).await,
+            crate::topology::fileservers::add(db, "fs1", "rack1", "https://b", &component("fs1", 2)).await,
         );
         assert_eq!(
             query_i64(db, "SELECT count(*) FROM racks").await,
@@ -111,49 +113,49 @@ on_each_engine! {
             "a rejected request adds no rack"
         );
         assert_eq!(query_i64(db, "SELECT value FROM counters WHERE name = 'fileservers'").await, 1);
-        crate::fileservers::set_url(db, id, "https://c").await.unwrap();
-        rejection(crate::fileservers::set_url(db, FileserverId(99), "https://c").await);
-        rejection(crate::fileservers::set_intent(db, FileserverId(99), Intent::Quiesce).await);
+        crate::topology::fileservers::set_url(db, id, "https://c").await.unwrap();
+        rejection(crate::topology::fileservers::set_url(db, FileserverId(99), "https://c").await);
+        rejection(crate::topology::fileservers::set_intent(db, FileserverId(99), Intent::Quiesce).await);
     }
 
     async fn retired_fileserver_is_forgotten_until_it_serves_again(db) {
         let on = fileservers(db, 2).await;
         let untracked = vec![(RepositoryId(9), 1)];
-        let found = crate::inventory::InventoryDiff { untracked, ..Default::default() };
-        crate::inventory::record(db, on[1], &found).await.unwrap();
-        crate::fileservers::set_intent(db, on[1], Intent::Retire).await.unwrap();
-        assert!(crate::inventory::count_unknown(db).await.unwrap().is_empty());
+        let found = crate::storage::inventory::InventoryDiff { untracked, ..Default::default() };
+        crate::storage::inventory::record(db, on[1], &found).await.unwrap();
+        crate::topology::fileservers::set_intent(db, on[1], Intent::Retire).await.unwrap();
+        assert!(crate::storage::inventory::count_unknown(db).await.unwrap().is_empty());
         let late = [crate::tests::online(on[1])];
-        assert_eq!(crate::fileservers::record_assessments(db, &late).await.unwrap(), 0);
+        assert_eq!(crate::topology::fileservers::record_assessments(db, &late).await.unwrap(), 0);
         for (intent, listed) in [(Intent::Retire, 1), (Intent::Serve, 2)] {
-            crate::fileservers::set_intent(db, on[1], intent).await.unwrap();
-            assert_eq!(crate::fileservers::active(db).await.unwrap().len(), listed);
-            assert_eq!(crate::components::list(db).await.unwrap().len(), listed);
+            crate::topology::fileservers::set_intent(db, on[1], intent).await.unwrap();
+            assert_eq!(crate::topology::fileservers::active(db).await.unwrap().len(), listed);
+            assert_eq!(crate::access::components::list(db).await.unwrap().len(), listed);
         }
     }
 
     async fn fileserver_with_replicas_cannot_retire(db) {
         let on = fileservers(db, 2).await;
         repository(db, "r", 1, &on[..1]).await;
-        rejection(crate::fileservers::set_intent(db, on[0], Intent::Retire).await);
-        crate::fileservers::set_intent(db, on[1], Intent::Retire).await.unwrap();
-        let all = crate::fileservers::all(db).await.unwrap();
+        rejection(crate::topology::fileservers::set_intent(db, on[0], Intent::Retire).await);
+        crate::topology::fileservers::set_intent(db, on[1], Intent::Retire).await.unwrap();
+        let all = crate::topology::fileservers::all(db).await.unwrap();
         assert_eq!(all[0].intent, Intent::Serve);
         assert_eq!(all[1].intent, Intent::Retire);
         assert!(!all[1].counts_for_replication);
-        assert_eq!(crate::fileservers::replica_counts(db).await.unwrap(), [(on[0], 1)]);
+        assert_eq!(crate::topology::fileservers::replica_counts(db).await.unwrap(), [(on[0], 1)]);
     }
 
     async fn new_root_is_adopted_after_inventory_comparison(db) {
         let id = fileservers(db, 1).await[0];
-        crate::fileservers::record_status(db, id, &status("root-1"), Timestamp::from_millis(55))
+        crate::topology::fileservers::record_status(db, id, &status("root-1"), Timestamp::from_millis(55))
             .await
             .unwrap();
-        crate::fileservers::record_inventory_comparison(db, id, "start-1", 8).await.unwrap();
-        crate::fileservers::record_status(db, id, &status("root-2"), Timestamp::from_millis(66))
+        crate::topology::fileservers::record_inventory_comparison(db, id, "start-1", 8).await.unwrap();
+        crate::topology::fileservers::record_status(db, id, &status("root-2"), Timestamp::from_millis(66))
             .await
             .unwrap();
-        let now = crate::fileservers::all(db).await.unwrap().remove(0);
+        let now = crate::topology::fileservers::all(db).await.unwrap().remove(0);
         assert_eq!(now.root_id.as_deref(), Some("root-1"));
         assert_eq!(now.seen_at, Some(Timestamp::from_millis(66)));
         assert_eq!(now.compared_start_id.as_deref(), Some("start-1"));
@@ -161,9 +163,9 @@ on_each_engine! {
         assert_eq!(now.disk_free, ByteSize::new(600));
         assert_eq!(now.load, 250);
         assert_eq!(now.git_version.as_deref(), Some("2.39.5"));
-        crate::fileservers::record_inventory_comparison(db, id, "start-1", 9).await.unwrap();
+        crate::topology::fileservers::record_inventory_comparison(db, id, "start-1", 9).await.unwrap();
         assert_eq!(
-            crate::fileservers::all(db).await.unwrap()[0].root_id.as_deref(),
+            crate::topology::fileservers::all(db).await.unwrap()[0].root_id.as_deref(),
             Some("root-2")
         );
     }
@@ -173,7 +175,7 @@ on_each_engine! {
         components::add(db, &component("B", 2)).await.unwrap();
         components::add(db, &component("b", 1)).await.expect("adding is idempotent");
         rejection(components::add(db, &component("b", 2)).await);
-        components::record_heartbeat(db, "b", components::Heartbeat::First).await.unwrap();
+        heartbeats::record(db, "b", heartbeats::Heartbeat::First).await.unwrap();
         assert_eq!(
             query_i64(db, "SELECT count(*) FROM components WHERE started_at IS NOT NULL").await,
             1
@@ -198,9 +200,9 @@ on_each_engine! {
         ] {
             components::add(db, &Component { role, ..component(id, byte) }).await.unwrap();
         }
-        components::record_heartbeat(db, "w-1", components::Heartbeat::Later).await.unwrap();
+        heartbeats::record(db, "w-1", heartbeats::Heartbeat::Later).await.unwrap();
         components::revoke(db, "w-2").await.unwrap();
-        let components = components::heartbeats(db).await.unwrap();
+        let components = heartbeats::list(db).await.unwrap();
         let summary: Vec<_> = components
             .iter()
             .map(|entry| (entry.id.as_str(), entry.role, entry.seen_at.is_some()))
@@ -212,15 +214,15 @@ on_each_engine! {
 
     async fn dependency_errors_of_running_components_are_listed_until_cleared(db) {
         components::add(db, &Component { role: Role::Worker, ..component("w", 1) }).await.unwrap();
-        let none = components::DependencyErrors { component: "w".into(), ..Default::default() };
+        let none = dependency_errors::DependencyErrors { component: "w".into(), ..Default::default() };
         let errors =
-            components::DependencyErrors { backup_store: Some("gone".into()), ..none.clone() };
-        components::record_dependency_errors(db, &errors).await.unwrap();
-        components::record_heartbeat(db, "w", components::Heartbeat::First).await.unwrap();
-        assert_eq!(components::dependency_errors(db, Timestamp::EPOCH).await.unwrap(), [errors]);
-        assert_eq!(components::dependency_errors(db, Timestamp::MAX).await.unwrap(), []);
-        components::record_dependency_errors(db, &none).await.unwrap();
-        assert_eq!(components::dependency_errors(db, Timestamp::EPOCH).await.unwrap(), []);
+            dependency_errors::DependencyErrors { backup_store: Some("gone".into()), ..none.clone() };
+        dependency_errors::record(db, &errors).await.unwrap();
+        heartbeats::record(db, "w", heartbeats::Heartbeat::First).await.unwrap();
+        assert_eq!(dependency_errors::since(db, Timestamp::EPOCH).await.unwrap(), [errors]);
+        assert_eq!(dependency_errors::since(db, Timestamp::MAX).await.unwrap(), []);
+        dependency_errors::record(db, &none).await.unwrap();
+        assert_eq!(dependency_errors::since(db, Timestamp::EPOCH).await.unwrap(), []);
     }
 
     async fn unused_credentials_can_be_replaced(db) {
@@ -229,12 +231,12 @@ on_each_engine! {
         components::enroll(db, &worker(2)).await.expect("unused credentials are replaced");
         assert_eq!(components::list(db).await.unwrap(), [worker(2)]);
         rejection(components::enroll(db, &component("w", 3)).await);
-        components::record_heartbeat(db, "w", components::Heartbeat::First).await.unwrap();
+        heartbeats::record(db, "w", heartbeats::Heartbeat::First).await.unwrap();
         rejection(components::enroll(db, &worker(3)).await);
         let place = at("rack1", "https://a");
-        let id = crate::fileservers::enroll(db, "fs1", place, &component("fs1", 1)).await.unwrap();
+        let id = crate::topology::fileservers::enroll(db, "fs1", place, &component("fs1", 1)).await.unwrap();
         rejection(
-            crate::fileservers::enroll(db, "fs1", at("rack2", "https://a"), &component("fs1", 2))
+            crate::topology::fileservers::enroll(db, "fs1", at("rack2", "https://a"), &component("fs1", 2))
                 .await,
         );
         assert!(
@@ -242,17 +244,17 @@ on_each_engine! {
             "a rejected request changes nothing"
         );
         assert_eq!(
-            crate::fileservers::enroll(db, "fs1", at("rack1", "https://b"), &component("fs1", 2))
+            crate::topology::fileservers::enroll(db, "fs1", at("rack1", "https://b"), &component("fs1", 2))
                 .await
                 .unwrap(),
             id
         );
         assert!(components::list(db).await.unwrap().contains(&component("fs1", 2)));
-        crate::fileservers::record_status(db, id, &status("root-1"), Timestamp::from_millis(55))
+        crate::topology::fileservers::record_status(db, id, &status("root-1"), Timestamp::from_millis(55))
             .await
             .unwrap();
         rejection(
-            crate::fileservers::enroll(db, "fs1", at("rack1", "https://b"), &component("fs1", 3))
+            crate::topology::fileservers::enroll(db, "fs1", at("rack1", "https://b"), &component("fs1", 3))
                 .await,
         );
     }
@@ -349,7 +351,7 @@ on_each_engine! {
         execute(db, insert).await;
         let event = trued_model::goal::GoalEvent::ReplicaQuarantined;
         for (since, is_raised) in [(4, true), (5, false)] {
-            let events = crate::change_probes::events_since(db, Timestamp::from_millis(since));
+            let events = crate::reconcile::change_probes::events_since(db, Timestamp::from_millis(since));
             assert_eq!(events.await.unwrap().contains(&event), is_raised);
         }
     }
@@ -359,7 +361,7 @@ on_each_engine! {
             FileserverChanged, ReplicaAdded, ReplicationChanged, RepositoryChanged,
         };
         let probe = async |since| {
-            Vec::from_iter(crate::change_probes::events_since(db, since).await.unwrap())
+            Vec::from_iter(crate::reconcile::change_probes::events_since(db, since).await.unwrap())
         };
         let on = fileservers(db, 3).await;
         assert_eq!(probe(Timestamp::EPOCH).await, [FileserverChanged]);
@@ -526,7 +528,7 @@ on_each_engine! {
         let detail = serde_json::json!({ "old": 3, "new": 4 });
         let change = audit::AuditEvent {
             actor: "me",
-            action: "repo.set-replicas",
+            action: AuditAction::RepoSetReplicas,
             subject: "r",
             reason: None,
             detail,
@@ -557,15 +559,14 @@ on_each_engine! {
 
 #[tokio::test]
 async fn undecodable_value_names_its_column() {
-    use crate::SqlContext as _;
     for scratch in crate::testing::scratch_databases().await {
-        let read = scratch.database().read("SELECT 'rest' AS intent").scalar::<Intent>().await;
-        let error = read.sql_context("reading an intent").unwrap_err();
+        let read = scratch.database().read("/* tests::intent */ SELECT 'rest' AS intent");
+        let error = read.scalar::<Intent>().await.unwrap_err();
         assert!(matches!(error, crate::DatabaseError::InvalidData(_)), "{error:?}");
         assert_eq!(
             error.to_string(),
-            "reading an intent: invalid value in column 0: intent \"rest\" is not one of: serve, \
-             quiesce, evacuate, retire"
+            "running statement tests::intent: invalid value in column 0: intent \"rest\" is not \
+             one of: serve, quiesce, evacuate, retire"
         );
     }
 }

@@ -13,10 +13,10 @@ use super::{
     execute, fileservers, merge, merge_target, next_tick, on_each_engine, query_i64, repository,
     repository_rows, violation,
 };
-use crate::findings::{self, MergeParams};
+use crate::reconcile::findings::{self, MergeParams};
+use crate::reconcile::{circuit_breakers, goals};
 use crate::scratch::ScratchDatabase;
-use crate::testing::statements::{Statement, statements};
-use crate::{circuit_breakers, goals};
+use crate::testing::statements::{Statement, statements_for};
 
 fn with_breaker(started_at: Timestamp) -> MergeParams {
     let bound = BreakerThreshold { count: Some(10), share: Some(0.2) };
@@ -62,7 +62,7 @@ on_each_engine! {
         };
         assert!(held("before", Step::Replicate).await);
         for id in &ids {
-            crate::repositories::set_replication_factor(db, *id, 4).await.unwrap();
+            crate::storage::repositories::set_replication_factor(db, *id, 4).await.unwrap();
         }
         assert!(!held("after", Step::Replicate).await);
         assert!(held("other", Step::Exec).await, "it explains only new replicas");
@@ -119,7 +119,7 @@ on_each_engine! {
         );
         assert_eq!(query_i64(db, "SELECT count(*) FROM audit_log").await, 2);
         merge(db, with_breaker(next_tick(db).await), &repository_rows(1..=11)).await;
-        crate::goals::register(db, &[]).await.unwrap();
+        crate::tests::register_goals(db, &[]).await.unwrap();
         assert_eq!(
             query_i64(db, "SELECT count(*) FROM audit_log WHERE action = 'breaker.clear'").await,
             2
@@ -156,12 +156,12 @@ on_each_engine! {
             digest: digest.to_owned(),
             severity: None,
         };
-        goals::register(db, &[declared("d")]).await.unwrap();
+        crate::tests::register_goals(db, &[declared("d")]).await.unwrap();
         merge(db, with_breaker(next_tick(db).await), &repository_rows(1..=11)).await;
         circuit_breakers::approve(db, &["goal:a".to_owned()], "local", "a real flood")
             .await
             .unwrap();
-        goals::register(db, &[declared("d+values")]).await.unwrap();
+        crate::tests::register_goals(db, &[declared("d+values")]).await.unwrap();
         let other = |at| MergeParams { digest: "d+values".to_owned(), ..with_breaker(at) };
         merge(db, other(next_tick(db).await), &repository_rows(1..=30)).await;
         assert!(circuit_breakers::all(db).await.unwrap().iter().all(|breaker| breaker.tripped));
@@ -308,15 +308,15 @@ async fn flood_replicas_are_looked_up_by_repository_on_sqlite() {
     let scratch = ScratchDatabase::sqlite().await.unwrap();
     let path = scratch.url().replace("sqlite:", "sqlite://");
     let mut connection = SqliteConnection::connect(&path).await.unwrap();
-    for Statement { label, text } in statements() {
+    for Statement { label, text } in statements_for(crate::Engine::Sqlite) {
         // Expected lookups by fileserver. Those of the second statement name a single fileserver.
         let expected = match label.as_str() {
-            "findings::collect, sqlite" => {
+            "findings::collect" => {
                 connection.execute(sqlx::AssertSqlSafe(text)).await.unwrap();
                 continue;
             }
             "findings::recovering_fileserver" => 0,
-            "findings::count_unexplained, sqlite" => 2,
+            "findings::count_unexplained" => 2,
             _ => continue,
         };
         let explain = sqlx::query(sqlx::AssertSqlSafe(format!("EXPLAIN QUERY PLAN {text}")));

@@ -14,7 +14,8 @@ use trued_model::{ByteSize, Millis};
 use super::{
     evaluate, fileservers, next_tick, on_each_engine, query_i64, repository, repository_rows,
 };
-use crate::{Database, attempts, candidates, findings};
+use crate::Database;
+use crate::reconcile::{attempts, candidates, findings};
 
 const ROUNDS: usize = 25;
 
@@ -52,7 +53,7 @@ async fn dispatcher(db: Database, destination: FileserverId, stop: CancellationT
         findings::promote_due(&db, 100).await.unwrap();
         for (class, _) in findings::ready_classes(&db).await.unwrap() {
             assert_eq!(class, PriorityClass::Common);
-            let head = findings::class_head(&db, class, 30, 4).await.unwrap();
+            let head = crate::testing::class_head(&db, class, 30, 4).await.unwrap();
             let (start, wait): (Vec<_>, Vec<_>) =
                 head.into_iter().partition(|entry| entry.id.0 % 4 != 0);
             let wait: Vec<_> = wait

@@ -9,9 +9,10 @@ use sqlx::{ConnectOptions as _, Row as _};
 use trued_model::published::{self, PRIVATE, PUBLISHED};
 
 use super::*;
-use crate::goals_role::RoleStatus;
+use crate::Engine;
+use crate::access::dashboards_role;
+use crate::access::goals_role::RoleStatus;
 use crate::testing::backlog::SyntheticBacklog;
-use crate::{Engine, dashboards_role};
 
 const VIEWS_DOC: &str = include_str!("../../../../docs/reference/views.md");
 
@@ -99,11 +100,11 @@ async fn plan(db: &Database, query: &str) -> Vec<String> {
     let explain = if db.engine() == Engine::Sqlite { "EXPLAIN QUERY PLAN " } else { "EXPLAIN " };
     let text = format!("{explain}{query}");
     match db.pools() {
-        crate::Pools::Sqlite(pools) => {
+        crate::engine::Pools::Sqlite(pools) => {
             let rows = sqlx::query(sqlx::AssertSqlSafe(text)).fetch_all(&pools.read).await.unwrap();
             rows.iter().map(|row| row.get("detail")).collect()
         }
-        crate::Pools::Postgres(server) => {
+        crate::engine::Pools::Postgres(server) => {
             // A sequential scan is correct for small tables. Disable it to check that an index
             // could be used.
             let mut tx = server.pool().begin().await.unwrap();
@@ -156,13 +157,13 @@ on_each_engine! {
         let id = repository(db, "big", 3, &on).await.id;
         let label = "INSERT INTO repository_labels SELECT id, 'team', 'web' FROM repositories";
         execute(db, label).await;
-        let goal = crate::goals::GoalRegistration {
+        let goal = crate::reconcile::goals::GoalRegistration {
             goal: "a".to_owned(),
             digest: "d".to_owned(),
             severity: Some(trued_model::goal::Severity::High),
         };
-        crate::goals::register(db, &[goal]).await.unwrap();
-        let report = |at| crate::findings::MergeParams { repair: None, ..merge_target("a", at) };
+        crate::tests::register_goals(db, &[goal]).await.unwrap();
+        let report = |at| crate::reconcile::findings::MergeParams { repair: None, ..merge_target("a", at) };
 
         merge(db, report(next_tick(db).await), &repository_rows([id.0])).await;
         let open = r"
@@ -245,7 +246,7 @@ async fn dashboard_role_reads_the_rows_of_a_report_only_goal() {
     let id = repository(db, "big", 3, &on).await.id;
     execute(db, "INSERT INTO repository_labels SELECT id, 'team', 'web' FROM repositories").await;
     let target = merge_target("a", next_tick(db).await);
-    let report = crate::findings::MergeParams { repair: None, ..target };
+    let report = crate::reconcile::findings::MergeParams { repair: None, ..target };
     merge(db, report, &repository_rows([id.0])).await;
 
     let RoleStatus::Ready { role, .. } = dashboards_role::ensure(db).await.unwrap() else {
@@ -268,7 +269,7 @@ async fn dashboard_role_reads_the_rows_of_a_report_only_goal() {
 /// Sets the role's password, as an operator would.
 #[allow(clippy::disallowed_types, reason = "ALTER ROLE takes no parameters")]
 async fn set_password(db: &Database, role: &str) {
-    let crate::Pools::Postgres(server) = db.pools() else { unreachable!() };
+    let crate::engine::Pools::Postgres(server) = db.pools() else { unreachable!() };
     let text = sqlx::AssertSqlSafe(format!("ALTER ROLE {role} PASSWORD 'p'"));
     sqlx::query(text).execute(&server.pool()).await.unwrap();
 }

@@ -10,10 +10,13 @@ use trued_model::id::{FileserverId, RepositoryId};
 use super::{
     evaluate, execute, fileservers, on_each_engine, online, query_i64, repository, repository_rows,
 };
-use crate::disk_replacement::{self, Acceptance};
-use crate::maintenance_leases::Requester;
-use crate::removed_replicas::{self, RemovedReplica};
-use crate::{Database, Pools, drains, maintenance_leases, repositories};
+use crate::Database;
+use crate::engine::Pools;
+use crate::storage::removed_replicas::{self, RemovedReplica};
+use crate::storage::repositories;
+use crate::topology::disk_replacement::{self, Acceptance};
+use crate::topology::drains;
+use crate::topology::maintenance_leases::{self, Requester};
 
 const HOUR: Duration = Duration::from_hours(1);
 const REDEEM_DISK_TOKEN: &str = "UPDATE fileservers SET disk_token = 'd' WHERE id = 1";
@@ -40,8 +43,9 @@ async fn request_lease_as(
 }
 
 async fn goes_offline(db: &Database, id: FileserverId) {
-    let assessment = crate::fileservers::HealthAssessment { health: Health::Offline, ..online(id) };
-    crate::fileservers::record_assessments(db, &[assessment]).await.unwrap();
+    let assessment =
+        crate::topology::fileservers::HealthAssessment { health: Health::Offline, ..online(id) };
+    crate::topology::fileservers::record_assessments(db, &[assessment]).await.unwrap();
 }
 
 /// Evacuates a fileserver only if no other is being evacuated.
@@ -196,7 +200,7 @@ on_each_engine! {
         assert_eq!(empty.replicas, 1);
         assert_eq!(empty.left, 0);
         assert!(empty.moved_at >= started.moved_at);
-        crate::fileservers::set_intent(db, on[0], Intent::Serve).await.unwrap();
+        crate::topology::fileservers::set_intent(db, on[0], Intent::Serve).await.unwrap();
         assert!(drains::all(db).await.unwrap().is_empty());
         assert_eq!(
             query_i64(db, "SELECT count(*) FROM fileservers WHERE drain_since IS NOT NULL").await,
@@ -409,7 +413,7 @@ on_each_engine! {
             2,
             "the other replicas are unchanged"
         );
-        let now = crate::fileservers::all(db).await.unwrap().remove(0);
+        let now = crate::topology::fileservers::all(db).await.unwrap().remove(0);
         assert_eq!(now.root_id.as_deref(), Some("new"));
         assert_eq!(now.empty_since, None);
         assert_eq!(now.compared_start_id, None);
@@ -422,7 +426,7 @@ on_each_engine! {
         // The agent joins with its data, and the disk is unmounted later.
         execute(db, REDEEM_DISK_TOKEN).await;
         assert_eq!(accept_disk(db, on[0], &on).await, Acceptance::NotRequested);
-        crate::fileservers::record_inventory_comparison(db, on[0], "s", 1).await.unwrap();
+        crate::topology::fileservers::record_inventory_comparison(db, on[0], "s", 1).await.unwrap();
         execute(db, CHANGE_ROOT).await;
         assert_eq!(accept_disk(db, on[0], &on).await, Acceptance::NotRequested);
 

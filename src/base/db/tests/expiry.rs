@@ -3,11 +3,12 @@
 use trued_model::operator::OperatorRole;
 use trued_model::permissions::Permissions;
 use trued_model::ssh_key::SshPublicKey;
+use trued_model::token::{ApiScope, GitScope, JoinScope, TokenKind, TokenScope};
 
 use super::*;
-use crate::credentials::{self, TokenKind};
-use crate::history::{self, HistoryTable};
-use crate::{DatabaseError, git_tokens, join_tokens, ssh_keys, tokens};
+use crate::DatabaseError;
+use crate::access::{sessions, ssh_keys, tokens};
+use crate::reconcile::history::{self, HistoryTable};
 
 const NO_ACCESS: Permissions =
     Permissions { read: Vec::new(), write: Vec::new(), admin: Vec::new() };
@@ -41,89 +42,59 @@ fn assert_rejected<T: std::fmt::Debug>(result: &crate::Result<T>, text: &str) {
     );
 }
 
-async fn create_token(db: &Database, name: &str, byte: u8) -> crate::Result<Option<Timestamp>> {
-    let role = OperatorRole::Viewer;
-    let new = tokens::NewToken { name, role, hash: &[byte; 32], created_by: "me", ttl: None };
-    tokens::create(db, &new).await
+async fn create_token(db: &Database, kind: TokenKind, name: &str, byte: u8) -> crate::Result<()> {
+    let scope = &match kind {
+        TokenKind::Api => TokenScope::Api(ApiScope { role: OperatorRole::Viewer }),
+        TokenKind::Git => TokenScope::Git(GitScope::default()),
+        TokenKind::Join => {
+            TokenScope::Join(JoinScope { role: Role::Agent, fileserver: None, max_uses: 1 })
+        }
+    };
+    let new = tokens::NewToken { name, scope, hash: &[byte; 32], created_by: "me", ttl: None };
+    tokens::create(db, &new).await.map(drop)
 }
 
 on_each_engine! {
-    async fn only_valid_api_tokens_count_and_remain(db) {
-        let insert = r"
-            INSERT INTO tokens (name, hash, role, created_at, created_by)
-            SELECT name, hash, 'viewer', 1, 'me'
-              FROM numbered";
-        fill(db, 10_000, insert).await;
-        assert_rejected(&create_token(db, "a", 1).await, "limit");
-        assert_rejected(&credentials::check_new(db, TokenKind::Api, "a").await, "limit");
-        assert_rejected(&credentials::check_new(db, TokenKind::Api, "n1").await, "already used");
-        tokens::create_session(db, "n1", &[9; 32], Duration::from_mins(1)).await.unwrap();
-        execute(db, "UPDATE tokens SET expires_at = 2 WHERE name = 'n1'").await;
-        execute(db, "UPDATE tokens SET revoked_at = 2 WHERE name = 'n2'").await;
-        create_token(db, "a", 1).await.unwrap();
-        create_token(db, "b", 2).await.unwrap();
-        assert_eq!(expire(db, HistoryTable::ApiTokens).await, 2);
-        assert_eq!(query_i64(db, "SELECT count(*) FROM sessions").await, 0);
+    async fn only_valid_tokens_of_the_same_kind_count_and_remain(db) {
+        for (kind, limit, other_kind) in [
+            (TokenKind::Api, 10_000, TokenKind::Join),
+            (TokenKind::Join, 10_000, TokenKind::Api),
+            (TokenKind::Git, 100_000, TokenKind::Api),
+        ] {
+            execute(db, "DELETE FROM tokens").await;
+            create_token(db, kind, "first", 1).await.unwrap();
+            sessions::create(db, &[1; 32], &[9; 32], Duration::from_hours(1)).await.unwrap();
+            let insert = r"
+                INSERT INTO tokens (kind, name, hash, scope, created_at, created_by)
+                SELECT t.kind, n.name, n.hash, t.scope, 1, 'me'
+                  FROM numbered n, tokens t";
+            fill(db, limit - 1, insert).await;
+            assert_rejected(&create_token(db, kind, "a", 2).await, "limit");
+            assert_rejected(&tokens::check_new(db, kind, "a").await, "limit");
+            assert_rejected(&tokens::check_new(db, kind, "n1").await, "already used");
+            create_token(db, other_kind, "n1", 4).await.unwrap();
+
+            execute(db, "UPDATE tokens SET expires_at = 2 WHERE name = 'first'").await;
+            execute(db, "UPDATE tokens SET revoked_at = 2 WHERE name = 'n2'").await;
+            create_token(db, kind, "a", 2).await.unwrap();
+            create_token(db, kind, "b", 3).await.unwrap();
+            assert_eq!(expire(db, HistoryTable::Tokens).await, 2);
+            assert_eq!(query_i64(db, "SELECT count(*) FROM sessions").await, 0);
+        }
     }
 
     async fn revoked_api_token_keeps_its_name_while_the_audit_log_has_its_changes(db) {
-        create_token(db, "ann", 1).await.unwrap();
+        create_token(db, TokenKind::Api, "ann", 1).await.unwrap();
+        create_token(db, TokenKind::Git, "ann", 3).await.unwrap();
         execute(db, "UPDATE tokens SET revoked_at = 2").await;
         let change = r"
             INSERT INTO audit_log (at, actor, action, subject)
             VALUES (1, 'ann', 'a', 's')";
         execute(db, change).await;
-        assert_eq!(expire(db, HistoryTable::ApiTokens).await, 0);
-        assert_rejected(&create_token(db, "ann", 2).await, "already used");
+        assert_eq!(expire(db, HistoryTable::Tokens).await, 1, "only the Git token");
+        assert_rejected(&create_token(db, TokenKind::Api, "ann", 2).await, "already used");
         expire(db, HistoryTable::Audit).await;
-        assert_eq!(expire(db, HistoryTable::ApiTokens).await, 1);
-    }
-
-    async fn only_valid_git_tokens_count_and_remain(db) {
-        let insert = r"
-            INSERT INTO git_tokens (name, hash, user_name, permissions, created_at, created_by)
-            SELECT name, hash, 'ann', '{}', 1, 'me'
-              FROM numbered";
-        fill(db, 100_000, insert).await;
-        let create = async |name: &str, byte: u8| {
-            let new = git_tokens::NewGitToken {
-                name,
-                user: "ann",
-                permissions: &NO_ACCESS,
-                hash: &[byte; 32],
-                created_by: "me",
-                ttl: Some(Duration::from_hours(1)),
-            };
-            git_tokens::create(db, &new).await
-        };
-        assert_rejected(&create("a", 1).await, "limit");
-        assert_rejected(&credentials::check_new(db, TokenKind::Git, "a").await, "limit");
-        execute(db, "UPDATE git_tokens SET expires_at = 2 WHERE name = 'n1'").await;
-        execute(db, "UPDATE git_tokens SET revoked_at = 2 WHERE name = 'n2'").await;
-        create("a", 1).await.unwrap();
-        create("b", 2).await.unwrap();
-        assert_eq!(expire(db, HistoryTable::GitTokens).await, 2);
-    }
-
-    async fn only_valid_join_tokens_count_and_remain(db) {
-        let insert = r"
-            INSERT INTO join_tokens
-                   (name, hash, role, max_uses, created_at, created_by, expires_at)
-            SELECT name, hash, 'agent', 1, 1, 'me', 2
-              FROM numbered";
-        fill(db, 10_000, insert).await;
-        let new = join_tokens::NewJoinToken {
-            name: "a",
-            hash: &[1; 32],
-            role: Role::Agent,
-            fileserver: None,
-            max_uses: 1,
-            created_by: "me",
-            ttl: Duration::from_hours(1),
-        };
-        credentials::check_new(db, TokenKind::Join, "a").await.unwrap();
-        join_tokens::create(db, &new).await.unwrap();
-        assert_eq!(expire(db, HistoryTable::JoinTokens).await, 10_000);
+        assert_eq!(expire(db, HistoryTable::Tokens).await, 1);
     }
 
     #[ignore = "slow"]
@@ -159,9 +130,9 @@ on_each_engine! {
     }
 
     async fn expired_sessions_and_exceptions_are_deleted(db) {
-        create_token(db, "ann", 1).await.unwrap();
-        tokens::create_session(db, "ann", &[1; 32], Duration::from_hours(1)).await.unwrap();
-        tokens::create_session(db, "ann", &[2; 32], Duration::ZERO).await.unwrap();
+        create_token(db, TokenKind::Api, "ann", 1).await.unwrap();
+        sessions::create(db, &[1; 32], &[1; 32], Duration::from_hours(1)).await.unwrap();
+        sessions::create(db, &[1; 32], &[2; 32], Duration::ZERO).await.unwrap();
         next_tick(db).await;
         let insert = r"
             INSERT INTO exceptions

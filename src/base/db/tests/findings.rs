@@ -10,11 +10,12 @@ use super::{
     evaluate, execute, merge, merge_target, next_tick, on_each_engine, query_i64, repository_rows,
     violation,
 };
-use crate::findings::{self, DeferredFinding, FindingMerge};
-use crate::{Database, DatabaseError, change_probes, goals};
+use crate::reconcile::findings::{self, DeferredFinding, FindingMerge};
+use crate::reconcile::{change_probes, goals};
+use crate::{Database, DatabaseError};
 
 async fn head(db: &Database) -> Vec<Finding> {
-    findings::class_head(db, PriorityClass::Common, 1_000, 1_000).await.unwrap()
+    crate::testing::class_head(db, PriorityClass::Common, 1_000, 1_000).await.unwrap()
 }
 
 /// Marks all findings as just repaired.
@@ -49,7 +50,7 @@ on_each_engine! {
         evaluate(db, "a", &repository_rows(1..=2)).await;
         assert_eq!(evaluate(db, "a", &[]).await.closed, 2);
         // A temporary table requires one of these permits.
-        let permits = (0..crate::MAX_CONCURRENT_MERGES).map(|_| db.merge_permit());
+        let permits = (0..crate::engine::MAX_CONCURRENT_MERGES).map(|_| db.merge_permit());
         let _permits = futures::future::join_all(permits).await;
         let timeout = Duration::from_secs(30);
         let merged = tokio::time::timeout(timeout, evaluate(db, "a", &[])).await.unwrap();
@@ -167,7 +168,7 @@ on_each_engine! {
         execute(db, "UPDATE findings SET repaired_at = repaired_at + 3600000").await;
         execute(db, "UPDATE goal_states SET finished_at = finished_at + 3600000").await;
         evaluate(db, "a", &rows).await;
-        assert_eq!(findings::for_repository(db, RepositoryId(1)).await.unwrap()[0].ineffective, 1);
+        assert_eq!(crate::testing::findings_of(db, RepositoryId(1)).await.unwrap()[0].ineffective, 1);
         let ahead = "SELECT count(*) FROM goal_states WHERE finished_at > (SELECT now FROM clock)";
         assert_eq!(query_i64(db, ahead).await, 0, "timestamps are ordered again");
     }
@@ -181,7 +182,7 @@ on_each_engine! {
             mark_repaired(db).await;
             next_tick(db).await;
             evaluate(db, "a", &rows).await;
-            let finding = &findings::for_repository(db, RepositoryId(1)).await.unwrap()[0];
+            let finding = &crate::testing::findings_of(db, RepositoryId(1)).await.unwrap()[0];
             assert_eq!(finding.ineffective, ineffective);
             assert_eq!(finding.state, state);
             match (&finding.deferral, ineffective) {
@@ -232,7 +233,7 @@ on_each_engine! {
             let mut rows = repository_rows(1..=1);
             rows[0].evidence.insert("countable".to_owned(), countable.into());
             evaluate(db, "a", &rows).await;
-            let finding = findings::for_repository(db, RepositoryId(1)).await.unwrap().remove(0);
+            let finding = crate::testing::findings_of(db, RepositoryId(1)).await.unwrap().remove(0);
             mark_repaired(db).await;
             next_tick(db).await;
             (finding.ineffective, finding.state)
@@ -270,7 +271,7 @@ on_each_engine! {
         assert_eq!(change_probes::goals_with_repairs(db).await.unwrap(), ["a"]);
         next_tick(db).await;
         evaluate(db, "a", &rows(2)).await;
-        let finding = &findings::for_repository(db, RepositoryId(1)).await.unwrap()[0];
+        let finding = &crate::testing::findings_of(db, RepositoryId(1)).await.unwrap()[0];
         assert_eq!(finding.ineffective, 0);
         assert_eq!(finding.state, FindingState::Ready);
         assert!(change_probes::goals_with_repairs(db).await.unwrap().is_empty());
@@ -283,7 +284,7 @@ on_each_engine! {
         next_tick(db).await;
         mark_repaired(db).await;
         merge(db, merge_target("a", started_at), &rows).await;
-        let finding = &findings::for_repository(db, RepositoryId(1)).await.unwrap()[0];
+        let finding = &crate::testing::findings_of(db, RepositoryId(1)).await.unwrap()[0];
         assert_eq!(finding.ineffective, 0);
         assert_eq!(finding.state, FindingState::Waiting);
         assert_eq!(
@@ -293,13 +294,13 @@ on_each_engine! {
         );
         next_tick(db).await;
         evaluate(db, "a", &rows).await;
-        assert_eq!(findings::for_repository(db, RepositoryId(1)).await.unwrap()[0].ineffective, 1);
+        assert_eq!(crate::testing::findings_of(db, RepositoryId(1)).await.unwrap()[0].ineffective, 1);
         assert_eq!(findings::promote_due(db, 10).await.unwrap(), 1);
     }
 
     async fn findings_without_repair_are_never_ready(db) {
         let now = db.now().await.unwrap();
-        let observe = |started_at| crate::findings::MergeParams {
+        let observe = |started_at| crate::reconcile::findings::MergeParams {
             repair: None,
             ..merge_target("a", started_at)
         };
@@ -321,27 +322,27 @@ on_each_engine! {
         }
         evaluate(db, "a", &rows).await;
         let now = db.now().await.unwrap();
-        let replicas = crate::findings::MergeParams {
+        let replicas = crate::reconcile::findings::MergeParams {
             subject: trued_model::goal::SubjectKind::Replica,
             ..merge_target("b", now)
         };
         let on =
             |fileserver| violation(Subject::Replica(RepositoryId(1), FileserverId(fileserver)), 5);
         merge(db, replicas, &[on(7), on(9)]).await;
-        let last = crate::findings::MergeParams { last_replicas: true, ..merge_target("c", now) };
+        let last = crate::reconcile::findings::MergeParams { last_replicas: true, ..merge_target("c", now) };
         merge(db, last, &repository_rows(1..=1)).await;
         let classes = findings::ready_classes(db).await.unwrap();
         let fileserver = |id| PriorityClass::Fileserver(FileserverId(id));
         let expected =
             [PriorityClass::LastReplica, PriorityClass::Common, fileserver(7), fileserver(9)];
         assert_eq!(classes, expected.map(|class| (class, "re-replicate".to_owned())));
-        let head = findings::class_head(db, PriorityClass::Common, 3, 2).await.unwrap();
+        let head = crate::testing::class_head(db, PriorityClass::Common, 3, 2).await.unwrap();
         let subjects: Vec<_> = head.iter().map(|finding| finding.subject.to_string()).collect();
         assert_eq!(
             subjects,
             ["repository:20", "repository:19", "repository:18", "repository:2", "repository:1"]
         );
-        let all = findings::class_head(db, PriorityClass::Common, 20, 20).await.unwrap();
+        let all = crate::testing::class_head(db, PriorityClass::Common, 20, 20).await.unwrap();
         assert_eq!(all.len(), 20, "no duplicates");
     }
 
@@ -399,18 +400,18 @@ on_each_engine! {
             digest: "d".to_owned(),
             severity: None,
         };
-        goals::register(db, &[declared("a"), declared("b")]).await.unwrap();
+        crate::tests::register_goals(db, &[declared("a"), declared("b")]).await.unwrap();
         let states = goals::states(db).await.unwrap();
         assert!(
             states.iter().all(|state| state.state == GoalState::Unknown && state.digest.is_some())
         );
         evaluate(db, "a", &repository_rows(1..=3)).await;
-        goals::register(db, &[declared("a")]).await.unwrap();
+        crate::tests::register_goals(db, &[declared("a")]).await.unwrap();
         let states = goals::states(db).await.unwrap();
         assert_eq!(states.len(), 1);
         assert_eq!(states[0].state, GoalState::Unmet);
         assert_eq!(query_i64(db, "SELECT count(*) FROM findings").await, 3);
-        goals::register(db, &[]).await.unwrap();
+        crate::tests::register_goals(db, &[]).await.unwrap();
         assert_eq!(query_i64(db, "SELECT count(*) FROM findings").await, 0);
         assert_eq!(query_i64(db, "SELECT count(*) FROM finding_history").await, 3);
     }

@@ -2,11 +2,12 @@
 
 use trued_model::ByteSize;
 use trued_model::circuit_breaker::BreakerThreshold;
+use trued_model::event::FleetEventKind;
 use trued_model::finding::Violation;
 
 use super::{evaluate, execute, merge, merge_target, postgres, query_i64, repository_rows};
 use crate::Database;
-use crate::findings::MergeParams;
+use crate::reconcile::findings::MergeParams;
 
 const ROWS: i64 = 50_100;
 const FIRST_BATCH: i64 = 100;
@@ -34,7 +35,10 @@ async fn flood_is_written_in_two_transactions() {
     let Some(scratch) = postgres().await else { return };
     let db = scratch.database();
     execute(db, "ALTER TABLE findings SET (autovacuum_enabled = off)").await;
+    super::webhook_events::subscribe(db, "chat", FleetEventKind::ALL).await;
     assert_eq!(evaluate(db, "a", &flood()).await.opened, ROWS);
+    let announced = "SELECT CAST(CAST(payload AS JSONB)->>'count' AS BIGINT) FROM webhook_events";
+    assert_eq!(db.read(announced).scalars::<i64>().await.unwrap(), [ROWS]);
     assert_eq!(query_i64(db, ESTIMATED_ROWS).await, ROWS, "statistics cover the whole flood");
     assert_eq!(query_i64(db, "SELECT count(*) FROM findings WHERE state = 'ready'").await, ROWS);
     assert_eq!(query_i64(db, "SELECT opened FROM evaluations").await, ROWS);

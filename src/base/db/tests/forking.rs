@@ -10,10 +10,11 @@ use trued_model::labels::Labels;
 use trued_model::placement::NewRepository;
 
 use super::{execute, fileservers, on_each_engine, query_i64, repository, test_checksum};
-use crate::purges::{self, PendingPurge, PurgeDecision};
+use crate::Database;
 use crate::rebuild::{self, RestoredReplica, RestoredRepository};
-use crate::repositories::forking::{self, ForkOutcome, ForkReplica, WrittenFork};
-use crate::{Database, lfs, prunes, repositories};
+use crate::storage::purges::{self, PendingPurge, PurgeDecision};
+use crate::storage::repositories::forking::{self, ForkOutcome, ForkReplica, WrittenFork};
+use crate::storage::{lfs, prunes, repositories};
 
 struct Parent {
     id: RepositoryId,
@@ -101,7 +102,7 @@ on_each_engine! {
         let since = db.now().await.unwrap();
         crate::tests::next_tick(db).await;
         parent.finish(db, id, "a", &[]).await;
-        let events = crate::change_probes::events_since(db, since).await.unwrap();
+        let events = crate::reconcile::change_probes::events_since(db, since).await.unwrap();
         assert!(events.contains(&trued_model::goal::GoalEvent::RepositoryChanged), "{events:?}");
     }
 

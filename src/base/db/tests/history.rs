@@ -1,13 +1,14 @@
 //! Tests that history expires by age and that nothing else is deleted.
 
+use trued_model::audit::AuditAction;
 use trued_model::{ByteSize, Timestamp};
 
 use super::{evaluate, execute, fileservers, on_each_engine, query_i64, repository_rows};
-use crate::audit::{self, AuditEvent};
-use crate::history::{HistoryTable, RoutineHistory, expire, expire_routine};
-use crate::report::tally;
-use crate::routing::{FileserverObservation, record_observations};
-use crate::{flows, goals};
+use crate::access::audit::{self, AuditEvent};
+use crate::reconcile::goals;
+use crate::reconcile::history::{HistoryTable, RoutineHistory, expire, expire_routine};
+use crate::serving::routing::{FileserverObservation, record_observations};
+use crate::topology::flows;
 
 on_each_engine! {
     async fn closed_findings_expire_in_batches(db) {
@@ -60,7 +61,7 @@ on_each_engine! {
         for n in 1..=5 {
             let change = AuditEvent {
                 actor: "alice",
-                action: "fileserver.quiesce",
+                action: AuditAction::FileserverQuiesce,
                 subject: "fs-1",
                 reason: None,
                 detail: n.into(),
@@ -198,33 +199,6 @@ on_each_engine! {
             stay,
             "non-routine, failed, ineffective, observe-only and recent findings remain"
         );
-    }
-
-    async fn repair_progress_counts_only_its_successes_and_failures(db) {
-        execute(
-            db,
-            r"INSERT INTO attempt_history
-                     (id, finding_id, goal, subject, repair, step, number, outcome, plan, bytes,
-                      epoch, queued_at, finished_at, message)
-              SELECT id, id, 'a', 'repository:1', repair, repair, 1, outcome, '{}', 0, 0, 1,
-                     id * 10,
-                     'm'
-                FROM (SELECT 1 AS id, 'resync' AS repair, 'failed' AS outcome
-                       UNION ALL
-                      SELECT 2, 'resync', 'cancelled'
-                       UNION ALL
-                      SELECT 3, 'verify', 'succeeded') AS n",
-        )
-        .await;
-        for (repair, since, progressing) in
-            [("resync", 10, true), ("resync", 11, false), ("verify", 11, true), ("scrub", 0, false)]
-        {
-            assert_eq!(
-                tally::is_progressing(db, repair, Timestamp::from_millis(since)).await.unwrap(),
-                progressing,
-                "{repair} since {since}"
-            );
-        }
     }
 
     async fn landed_bytes_match_flows_view(db) {

@@ -5,15 +5,15 @@ use trued_model::id::RepositoryId;
 use trued_model::{ByteSize, Timestamp};
 
 use super::{execute, fileservers, on_each_engine, online, query_i64, repository, test_checksum};
-use crate::candidates::{self, RefreshSummary};
-use crate::fileservers::{record_assessments, record_inventory_comparison};
-use crate::inventory::{
+use crate::rebuild::{RestoredReplica, RestoredRepository, restore};
+use crate::reconcile::candidates::{self, RefreshSummary};
+use crate::serving::pushes::{is_database_behind, repositories_ahead_of_database};
+use crate::storage::inventory::{
     InventoryDiff, ahead_of_database, expected_repositories, known_repositories, record,
     request_verification, rolled_back,
 };
-use crate::pushes::{is_database_behind, repositories_ahead_of_database};
-use crate::rebuild::{RestoredReplica, RestoredRepository, restore};
-use crate::{replicas, repositories};
+use crate::storage::{replicas, repositories};
+use crate::topology::fileservers::{record_assessments, record_inventory_comparison};
 
 on_each_engine! {
     async fn missing_replica_loses_checksum_and_is_flagged_once(db) {
@@ -238,7 +238,7 @@ on_each_engine! {
         execute(db, "UPDATE replicas SET in_sync = TRUE").await;
         assert_eq!(candidates::refresh(db).await.unwrap(), RefreshSummary { added: 0, removed: 1 });
         let unreachable =
-            crate::fileservers::HealthAssessment { health: Health::Suspect, ..online(on[1]) };
+            crate::topology::fileservers::HealthAssessment { health: Health::Suspect, ..online(on[1]) };
         record_assessments(db, &[unreachable]).await.unwrap();
         assert_eq!(candidates::refresh(db).await.unwrap(), RefreshSummary { added: 1, removed: 0 });
         record_assessments(db, &[online(on[1])]).await.unwrap();
@@ -292,20 +292,20 @@ on_each_engine! {
         let on = fileservers(db, 3).await;
         let assessments: Vec<_> = on.iter().map(|&id| online(id)).collect();
         assert_eq!(record_assessments(db, &assessments).await.unwrap(), 0);
-        let changed = crate::fileservers::HealthAssessment {
+        let changed = crate::topology::fileservers::HealthAssessment {
             empty_since: Some(Timestamp::from_millis(5)),
             counts: false,
             ..online(on[1])
         };
         assert_eq!(record_assessments(db, &[online(on[0]), changed.clone()]).await.unwrap(), 1);
         assert_eq!(record_assessments(db, &[changed]).await.unwrap(), 0);
-        crate::fileservers::set_intent(db, on[0], Intent::Evacuate).await.unwrap();
+        crate::topology::fileservers::set_intent(db, on[0], Intent::Evacuate).await.unwrap();
         assert_eq!(
             record_assessments(db, &[online(on[0])]).await.unwrap(),
             0,
             "an evacuating fileserver does not count"
         );
-        let all = crate::fileservers::all(db).await.unwrap();
+        let all = crate::topology::fileservers::all(db).await.unwrap();
         assert_eq!(
             all.iter().map(|server| server.counts_for_replication).collect::<Vec<_>>(),
             [false, false, true]

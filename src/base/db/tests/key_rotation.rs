@@ -3,7 +3,7 @@
 use trued_model::key::PublicKey;
 
 use super::{component, on_each_engine};
-use crate::components::{self, KeyStatus};
+use crate::access::components::{self, KeyStatus};
 use crate::{Database, DatabaseError};
 
 const fn key(byte: u8) -> PublicKey {

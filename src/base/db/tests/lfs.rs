@@ -6,7 +6,7 @@ use trued_model::lfs::LfsState;
 
 use super::{fileservers, on_each_engine, repository};
 use crate::Database;
-use crate::lfs::{self, LfsRecord};
+use crate::storage::lfs::{self, LfsRecord};
 
 async fn create(db: &Database) -> RepositoryId {
     repository(db, "a", 3, &fileservers(db, 3).await).await.id

@@ -6,9 +6,10 @@ use sqlx::SqlStr;
 use sqlx::migrate::{Migration, MigrationType, Migrator};
 
 use super::{execute, postgres, query_i64};
-use crate::engine::schema;
+use crate::engine::Pools;
+use crate::engine::schema::{self, SchemaState};
 use crate::testing::scratch_databases;
-use crate::{Database, DatabaseError, Pools, SchemaState};
+use crate::{Database, DatabaseError};
 
 /// A migration that creates a table and an index on another table.
 const ADD_TABLE: (i64, &str) = (
@@ -46,7 +47,7 @@ async fn pre_release_schema_is_rejected_and_left_unchanged() {
                 panic!("not rejected: {result:?}")
             };
             assert!(message.contains("`trued migrate` on a new database"), "{message}");
-            assert!(message.contains("`trued inventory import`"), "{message}");
+            assert!(message.contains("`trued inventory rebuild`"), "{message}");
         }
         assert_eq!(query_i64(db, "SELECT count(*) FROM _sqlx_migrations").await, before);
         assert_eq!(query_i64(db, "SELECT min(version) FROM _sqlx_migrations").await, 41);

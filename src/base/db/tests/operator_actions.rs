@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use trued_model::attempt::{Attempt, AttemptEvent, AttemptOutcome, Plan};
+use trued_model::audit::AuditAction;
 use trued_model::finding::{Deferral, Finding, FindingState, PriorityClass};
 use trued_model::id::{FileserverId, FindingId, RepositoryId};
 use trued_model::step::Step;
@@ -12,12 +13,15 @@ use super::{
     evaluate, execute, fileservers, next_tick, on_each_engine, query_i64, repository,
     repository_rows,
 };
-use crate::audit::AuditEvent;
-use crate::findings::{self, ActionContext};
-use crate::report::backlog::BacklogCursor;
-use crate::report::{self, BacklogFilter, selective};
+use crate::Database;
+use crate::access::audit::AuditEvent;
+use crate::access::ssh_keys;
+use crate::reconcile::attempts;
+use crate::reconcile::findings::{self, ActionContext};
+use crate::report::backlog::{BacklogCursor, selective};
+use crate::report::{self, BacklogFilter};
+use crate::storage::repositories;
 use crate::testing::backlog::SyntheticBacklog;
-use crate::{Database, attempts, repositories, ssh_keys};
 
 const MINUTE: Duration = Duration::from_mins(1);
 const ACTOR: ActionContext<'_> =
@@ -60,7 +64,7 @@ async fn queued(db: &Database, count: u8, write_lock: bool) -> Vec<Finding> {
         ids.push(repository(db, &format!("r{number}"), 3, &fleet[..2]).await.id.0);
     }
     evaluate(db, "a", &repository_rows(ids)).await;
-    let ready = findings::class_head(db, PriorityClass::Common, 1_000, 0).await.unwrap();
+    let ready = crate::testing::class_head(db, PriorityClass::Common, 1_000, 0).await.unwrap();
     let plans: Vec<_> = ready
         .iter()
         .map(|finding| {
@@ -239,7 +243,7 @@ on_each_engine! {
         next_tick(db).await;
         let again = evaluate(db, "a", &rows).await;
         assert_eq!(again.changed, 0, "nothing is written");
-        let head = findings::class_head(db, PriorityClass::Common, 1, 0).await.unwrap().remove(0);
+        let head = crate::testing::class_head(db, PriorityClass::Common, 1, 0).await.unwrap().remove(0);
         assert_eq!(head.id, first);
         assert_eq!(head.priority, 999);
         assert_eq!(
@@ -254,6 +258,7 @@ on_each_engine! {
         let ids: Vec<FindingId> = running.iter().map(|finding| finding.id).collect();
         evaluate(db, "b", &repository_rows(7..=7)).await;
         assert_eq!(attempts::cancel_and_postpone(db, &ids, 10 * MINUTE, ACTOR).await.unwrap(), 2);
+        assert!(!attempts::renew(db, claimed.id, claimed.epoch, MINUTE, None).await.unwrap());
         assert!(attempts::live(db).await.unwrap().is_empty());
         let done = AttemptOutcome {
             event: AttemptEvent::Succeed,
@@ -285,22 +290,10 @@ on_each_engine! {
         );
     }
 
-    async fn attempt_is_cancelled_once(db) {
-        queued(db, 1, false).await;
-        let claimed = claim(db, MINUTE).await;
-        assert!(attempts::cancel_one(db, claimed.id, MINUTE, ACTOR).await.unwrap());
-        assert!(!attempts::cancel_one(db, claimed.id, MINUTE, ACTOR).await.unwrap());
-        assert!(!attempts::renew(db, claimed.id, claimed.epoch, MINUTE, None).await.unwrap());
-        assert_eq!(
-            query_i64(db, "SELECT count(*) FROM audit_log WHERE action = 'attempt.cancel'").await,
-            1
-        );
-    }
-
     async fn removal_that_changes_nothing_is_not_audited(db) {
         let audited = db.with_audit(&AuditEvent {
             actor: "ann",
-            action: "ssh-key.remove",
+            action: AuditAction::SshKeyRemove,
             subject: "gone",
             reason: None,
             detail: serde_json::json!({}),
@@ -358,7 +351,7 @@ on_each_engine! {
         let mut per_class = Vec::new();
         let mut all = findings::class_heads(db, &classes, 5, 2).await.unwrap();
         for (class, _) in &classes {
-            per_class.extend(findings::class_head(db, *class, 5, 2).await.unwrap());
+            per_class.extend(crate::testing::class_head(db, *class, 5, 2).await.unwrap());
         }
         per_class.sort_by_key(|finding| finding.id);
         all.sort_by_key(|finding| finding.id);

@@ -4,8 +4,8 @@ use trued_model::circuit_breaker::BreakerThreshold;
 use trued_model::finding::Deferral;
 
 use super::{evaluate, merge, merge_target, next_tick, on_each_engine, query_i64, repository_rows};
-use crate::circuit_breakers;
-use crate::findings::{self, MergeParams};
+use crate::reconcile::circuit_breakers;
+use crate::reconcile::findings::{self, MergeParams};
 
 const HELD: &str = "SELECT count(*) FROM findings WHERE state = 'held'";
 const READY: &str = "SELECT count(*) FROM findings WHERE state = 'ready'";

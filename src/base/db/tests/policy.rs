@@ -1,12 +1,13 @@
 //! Tests of the inputs to placement policy: labels, weights and the default replication factor.
 
-use crate::DatabaseError;
+use crate::{Database, DatabaseError, Result, rebuild};
 use trued_model::labels::{LabelChange, MAX_LABELS};
 use trued_model::revision::ReplicationPolicy;
 
 use super::{execute, fileservers, on_each_engine, query_i64, repository};
-use crate::labels::{self, LabelOwner, LabelUpdate, Relabelled};
-use crate::{Database, Result, fleet_settings, repositories};
+use crate::policy::fleet_settings;
+use crate::storage::repositories;
+use crate::topology::labels::{self, LabelOwner, LabelUpdate, Relabelled};
 
 async fn label(
     db: &Database,
@@ -67,8 +68,8 @@ on_each_engine! {
 
     async fn constraint_violation_is_a_statement_error(db) {
         let sql = "INSERT INTO fileserver_labels (fileserver_id, key, value) VALUES (99, 'k', 'v')";
-        let source = db.write(sql).execute().await.unwrap_err();
-        assert!(DatabaseError::Sql { context: "labelling", source }.is_statement_error());
+        let error: DatabaseError = db.write(sql).execute().await.unwrap_err();
+        assert!(error.is_statement_error(), "{error:?}");
     }
 
     async fn labels_survive_removal_until_the_purge(db) {
@@ -97,26 +98,26 @@ on_each_engine! {
     }
 
     async fn rebuild_of_empty_database_trips_breaker_that_cannot_be_approved(db) {
-        fleet_settings::mark_rebuilt_if_empty(db).await.unwrap();
+        rebuild::mark_rebuilt_if_empty(db).await.unwrap();
         assert!(fleet_settings::awaits_goals(db).await.unwrap());
         let names = ["rebuilt".to_owned()];
-        let approved = crate::circuit_breakers::approve(db, &names, "ann", "why").await.unwrap();
+        let approved = crate::reconcile::circuit_breakers::approve(db, &names, "ann", "why").await.unwrap();
         assert!(approved.is_empty());
-        let breakers = crate::circuit_breakers::all(db).await.unwrap();
+        let breakers = crate::reconcile::circuit_breakers::all(db).await.unwrap();
         assert!(breakers[0].tripped && breakers[0].name == "rebuilt", "{breakers:?}");
     }
 
     async fn restored_database_is_not_marked_as_rebuilt(db) {
         let servers = fileservers(db, 2).await;
         repository(db, "a", 2, &servers).await;
-        fleet_settings::mark_rebuilt_if_empty(db).await.unwrap();
+        rebuild::mark_rebuilt_if_empty(db).await.unwrap();
         assert!(!fleet_settings::awaits_goals(db).await.unwrap());
     }
 
     async fn weight_and_default_replication_factor_are_stored(db) {
         let servers = fileservers(db, 2).await;
-        crate::fileservers::set_weight(db, servers[1], 0).await.unwrap();
-        let all = crate::fileservers::all(db).await.unwrap();
+        crate::topology::fileservers::set_weight(db, servers[1], 0).await.unwrap();
+        let all = crate::topology::fileservers::all(db).await.unwrap();
         assert_eq!([all[0].weight, all[1].weight], [100, 0]);
         assert_eq!(fleet_settings::default_replication_factor(db).await.unwrap(), 3);
         let factors = ReplicationPolicy { default: 4, minimum: 2 };

@@ -4,8 +4,9 @@ use trued_model::Timestamp;
 use trued_model::id::RepositoryId;
 
 use super::{execute, fileservers, next_tick, on_each_engine, repository};
-use crate::replicas::WriteOutcome;
-use crate::{Database, prunes};
+use crate::Database;
+use crate::storage::guards::WriteOutcome;
+use crate::storage::prunes;
 
 async fn pending(db: &Database, id: RepositoryId) -> usize {
     prunes::pending(db, id).await.unwrap().len()

@@ -12,18 +12,21 @@ use super::{
     STATEMENTS, execute, fileservers, next_tick, on_each_engine, query_i64, repository,
     test_checksum,
 };
-use crate::history::{HistoryTable, expire};
-use crate::pushes::{
+use crate::reconcile::history::{HistoryTable, expire};
+use crate::reconcile::repository_state;
+use crate::serving::pushes::{
     self, Adoption, ClosedState, OpenOutcome, OpenPush, OpenPushRequest, PushEntry, PushHandle,
     turn,
 };
-use crate::replicas::{ReplicaMeasurement, WriteOutcome, record};
-use crate::{Database, repositories, route_leases};
+use crate::storage::guards::WriteOutcome;
+use crate::storage::replicas::{ReplicaMeasurement, record};
+use crate::storage::repositories;
+use crate::{Database, route_leases};
 
 const LEASE: Duration = Duration::from_mins(1);
 
 async fn closed_epoch(db: &Database, id: RepositoryId) -> Option<i64> {
-    repositories::state(db, id, &[]).await.unwrap().map(|state| state.fence)
+    repository_state::read(db, id, &[]).await.unwrap().map(|state| state.fence)
 }
 
 fn commands() -> Vec<RefCommand> {
@@ -159,7 +162,7 @@ on_each_engine! {
             let later = next_tick(db).await;
             let new = test_checksum(2);
             pushes::commit(db, closing(id, &open), &new, &on, ByteSize::ZERO).await.unwrap();
-            let times = crate::use_times::of(db, id).await.unwrap().unwrap();
+            let times = crate::serving::use_times::of(db, id).await.unwrap().unwrap();
             assert_eq!(times.last_pushed_at.is_none(), is_mirror, "{name}");
             assert_eq!(times.last_used_at < later, is_mirror, "{name}");
         }
@@ -181,7 +184,7 @@ on_each_engine! {
             }
         };
         let assert_log = async |id: RepositoryId, state: &str, recovered_by: Option<&str>| {
-            let log = pushes::list_history(db, id, i64::MAX, 10).await.unwrap();
+            let log = crate::testing::push_log(db, id, i64::MAX, 10).await.unwrap();
             let entries: Vec<_> =
                 log.iter().rev().map(|row| (row.pusher.as_str(), &row.commands)).collect();
             assert_eq!(entries, [("ann", &one), ("bob \"b\"", &two), ("", &one)]);
@@ -205,7 +208,7 @@ on_each_engine! {
 
         let push = open_batch("aborted").await;
         assert!(pushes::abort(db, push, &[]).await.unwrap());
-        let log = pushes::list_history(db, push.repository, i64::MAX, 10).await.unwrap();
+        let log = crate::testing::push_log(db, push.repository, i64::MAX, 10).await.unwrap();
         assert_eq!(log.iter().map(|row| row.state.as_str()).collect::<Vec<_>>(), ["aborted"]);
 
         for (name, state) in [("recovered", "committed"), ("given-up", "aborted")] {
@@ -470,7 +473,7 @@ on_each_engine! {
         let on = fileservers(db, 3).await;
         let id = repository(db, "r", 3, &on).await.id;
         let probe = async |since| {
-            Vec::from_iter(crate::change_probes::events_since(db, since).await.unwrap())
+            Vec::from_iter(crate::reconcile::change_probes::events_since(db, since).await.unwrap())
         };
         let push = async |versions: std::ops::RangeInclusive<i64>, reached: usize| {
             let since = db.now().await.unwrap();
@@ -493,7 +496,7 @@ on_each_engine! {
         assert_eq!(push(41..=41, 2).await, [ReplicaStale]);
         let since = db.now().await.unwrap();
         next_tick(db).await;
-        crate::inventory::request_verification(db, id, on[0]).await.unwrap();
+        crate::storage::inventory::request_verification(db, id, on[0]).await.unwrap();
         assert_eq!(probe(since).await, [InventoryDrift]);
         let later = db.now().await.unwrap();
         assert_eq!(probe(later).await, []);
@@ -545,9 +548,7 @@ on_each_engine! {
             pushes::take_over(db, id, "r2", None, LEASE).await.unwrap().is_none(),
             "the lease is still valid"
         );
-        assert!(pushes::expired(db, 10).await.unwrap().is_empty());
         execute(db, "UPDATE pushes SET lease_until = (SELECT now FROM clock) - 1").await;
-        assert_eq!(pushes::expired(db, 10).await.unwrap(), [id]);
         let taken = pushes::take_over(db, id, "r2", None, LEASE).await.unwrap().unwrap();
         assert_eq!(taken.handle.epoch, 2);
         assert_eq!(taken.fence_epoch(), 1);
@@ -729,4 +730,16 @@ on_each_engine! {
         assert_eq!(expire(db, HistoryTable::Pushes, Timestamp::MAX, 100).await.unwrap(), 2);
         assert_eq!(query_i64(db, "SELECT count(*) FROM pushes WHERE state = 'open'").await, 1);
     }
+}
+
+#[tokio::test]
+async fn push_records_one_time() {
+    let Some(scratch) = super::use_times::with_ticking_clock().await else { return };
+    let db = scratch.database();
+    let on = fileservers(db, 3).await;
+    let id = repository(db, "a", 3, &on).await.id;
+    let open = opened(db, id, 1, &on).await;
+    pushes::commit(db, closing(id, &open), &test_checksum(2), &on, ByteSize::ZERO).await.unwrap();
+    let times = crate::serving::use_times::of(db, id).await.unwrap().unwrap();
+    assert_eq!(times.last_pushed_at, Some(times.last_used_at));
 }

@@ -7,9 +7,10 @@ use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::labels::LabelChange;
 
 use super::{execute, fileservers, on_each_engine, query_i64, repository, test_checksum};
-use crate::inventory::{InventoryDiff, record};
+use crate::policy::branch_rules;
 use crate::rebuild::{RestoredReplica, RestoredRepository, RollForward, restore, roll_forward};
-use crate::{branch_rules, removal_markers, repositories};
+use crate::storage::inventory::{InventoryDiff, record};
+use crate::storage::{removal_markers, repositories};
 
 fn restored(id: i64, name: &str, on: &[FileserverId]) -> RestoredRepository {
     let replicas = on.iter().enumerate().map(|(index, &fileserver_id)| RestoredReplica {

@@ -7,8 +7,11 @@ use trued_model::wire::QuarantineEntry;
 use trued_model::{ByteSize, Timestamp};
 
 use super::{execute, fileservers, on_each_engine, query_i64, repository, test_checksum};
-use crate::repositories::{self, by_ids, by_name, plan_import, removed_by_name, removed_page};
-use crate::{DatabaseError, inventory, quarantine};
+use crate::DatabaseError;
+use crate::storage::repositories::{
+    self, by_ids, by_name, plan_import, removed_by_name, removed_page,
+};
+use crate::storage::{inventory, quarantine};
 
 fn rejection<T: std::fmt::Debug>(result: crate::Result<T>) -> String {
     let Err(DatabaseError::Rejected(message)) = result else { panic!("not rejected: {result:?}") };

@@ -11,11 +11,12 @@ use super::{
     execute, fileservers, next_tick, on_each_engine, query_i64, repository, test_checksum,
 };
 use crate::engine::transaction::Tx;
-use crate::replicas::{
-    PackStats, ReplicaMeasurement, WriteOutcome, abandon_copy, begin_copy, finish_copy, record,
-    reinstate,
+use crate::storage::guards::WriteOutcome;
+use crate::storage::replicas::{
+    PackStats, ReplicaMeasurement, abandon_copy, begin_copy, finish_copy, record, reinstate,
 };
-use crate::{Database, DatabaseError, inventory, repositories};
+use crate::storage::{inventory, repositories};
+use crate::{Database, DatabaseError};
 
 fn measured(fileserver_id: FileserverId, checksum: Option<Checksum>) -> ReplicaMeasurement {
     ReplicaMeasurement {
@@ -85,7 +86,7 @@ on_each_engine! {
             let begun = begin_copy(db, id, on[2], None, epoch).await.unwrap();
             assert_eq!(begun, WriteOutcome::StaleEpoch);
             assert_eq!(
-                finish_copy(db, id, 1, epoch, &bad[0]).await.unwrap(),
+                finish_copy(db, id, 1, epoch, &bad[0], None).await.unwrap(),
                 WriteOutcome::StaleEpoch
             );
             assert_eq!(abandon_copy(db, id, on[2], epoch).await.unwrap(), WriteOutcome::StaleEpoch);
@@ -186,17 +187,17 @@ on_each_engine! {
             ..measured(on[3], Some(test_checksum(1)))
         };
         assert_eq!(
-            finish_copy(db, id, 1, 0, &complete).await.unwrap(),
+            finish_copy(db, id, 1, 0, &complete, None).await.unwrap(),
             WriteOutcome::RepositoryChanged,
             "the replica was abandoned"
         );
         begin_copy(db, id, on[3], None, 0).await.unwrap();
         assert_eq!(
-            finish_copy(db, id, 2, 0, &complete).await.unwrap(),
+            finish_copy(db, id, 2, 0, &complete, None).await.unwrap(),
             WriteOutcome::RepositoryChanged
         );
-        assert!(finish_copy(db, id, 1, 0, &measured(on[3], None)).await.is_err());
-        assert_eq!(finish_copy(db, id, 1, 0, &complete).await.unwrap(), WriteOutcome::Written);
+        assert!(finish_copy(db, id, 1, 0, &measured(on[3], None), None).await.is_err());
+        assert_eq!(finish_copy(db, id, 1, 0, &complete, None).await.unwrap(), WriteOutcome::Written);
         let live = replica(db, id, on[3]).await;
         assert_eq!(live.state, ReplicaState::Live);
         assert!(live.in_sync);
@@ -236,7 +237,7 @@ on_each_engine! {
         let id = repository(db, "r", 2, &on[..2]).await.id;
         repositories::set_replication_factor(db, id, 3).await.unwrap();
         begin_copy(db, id, on[2], None, 0).await.unwrap();
-        finish_copy(db, id, 1, 0, &measured(on[2], Some(test_checksum(7)))).await.unwrap();
+        finish_copy(db, id, 1, 0, &measured(on[2], Some(test_checksum(7))), None).await.unwrap();
         let live = replica(db, id, on[2]).await;
         assert_eq!(live.state, ReplicaState::Live);
         assert!(!live.in_sync);

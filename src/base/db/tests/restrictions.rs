@@ -8,12 +8,14 @@ use trued_model::id::RepositoryId;
 use trued_model::labels::{LabelChange, Labels};
 use trued_model::placement::RuleResult;
 
-use super::{Database, Duration, FileserverId, fileservers, on_each_engine, repository};
-use super::{evaluate, execute, violation};
-use crate::labels::{self, LabelOwner, LabelUpdate};
+use super::{
+    Database, Duration, FileserverId, evaluate, execute, fileservers, on_each_engine, repository,
+    violation,
+};
+use crate::policy::restrictions::{self, RuleResults};
 use crate::report::availability::confining_rules;
-use crate::repositories;
-use crate::restrictions::{self, RuleResults};
+use crate::storage::repositories;
+use crate::topology::labels::{self, LabelOwner, LabelUpdate};
 
 fn rule(goal: &str, is_strict: bool, forbidden: &[FileserverId]) -> RuleResult {
     let forbidden = Arc::new(forbidden.iter().copied().collect());

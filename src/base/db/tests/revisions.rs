@@ -9,10 +9,11 @@ use super::{
     evaluate, execute, fileservers, merge, merge_target, next_tick, on_each_engine, query_i64,
     repository, repository_rows,
 };
-use crate::findings::{self, FindingMerge, MergeParams};
-use crate::goals::{self, GoalRegistration};
-use crate::revisions::{self, NewRevision};
-use crate::{Database, DatabaseError, repositories};
+use crate::reconcile::findings::{self, FindingMerge, MergeParams};
+use crate::reconcile::goals::{self, GoalRegistration};
+use crate::reconcile::revisions::{self, NewRevision};
+use crate::storage::repositories;
+use crate::{Database, DatabaseError};
 
 /// Returns a revision with the goal `a` at this digest, or without goals.
 fn revision(base: i64, digest: Option<&str>) -> NewRevision {
@@ -106,7 +107,7 @@ on_each_engine! {
         let edited = with_opponent(2, "e");
         let removed = revision(3, Some("e"));
         for (new, expected) in [(unchanged, 1), (edited, 0), (removed, 0)] {
-            findings::hold_oscillating(db, RepositoryId(1), "a", "b").await.unwrap();
+            findings::hold_oscillating(db, &[RepositoryId(1)], "a", "b").await.unwrap();
             assert_eq!(query_i64(db, stuck).await, 1);
             store(db, &new).await;
             assert_eq!(query_i64(db, stuck).await, expected, "after revision {}", new.base);

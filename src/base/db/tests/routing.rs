@@ -6,9 +6,12 @@ use trued_model::fleet::{Health, Intent, ReplicaState};
 use trued_model::id::FileserverId;
 
 use super::{execute, fileservers, on_each_engine, query_i64, repository};
-use crate::inventory::{self, InventoryDiff};
-use crate::routing::{FileserverObservation, by_name, peer_reports, record_observations, resolve};
-use crate::{pushes, repositories};
+use crate::serving::pushes;
+use crate::serving::routing::{
+    FileserverObservation, by_name, peer_reports, record_observations, resolve,
+};
+use crate::storage::inventory::{self, InventoryDiff};
+use crate::storage::repositories;
 
 on_each_engine! {
     async fn name_resolves_to_in_sync_replicas_only(db) {

@@ -8,9 +8,10 @@ use trued_model::goal::GoalStatus;
 use super::{
     evaluate, execute, merge_target, next_tick, on_each_engine, query_i64, repository_rows,
 };
+use crate::Database;
 use crate::engine::transaction::Tx;
-use crate::findings::{FindingMerge, MergeParams, MergeSummary};
-use crate::{Database, goals};
+use crate::reconcile::findings::{FindingMerge, MergeParams, MergeSummary};
+use crate::reconcile::goals;
 
 /// Merges an evaluation of a goal that stores at most three findings.
 async fn merge_limited(db: &Database, rows: &[Violation], more: bool) -> MergeSummary {
@@ -147,7 +148,7 @@ async fn writing_merge_has_short_idle_timeout() {
 /// Terminates the session that collects rows. SQLite has no sessions, so dropping the merge
 /// simulates a crash.
 async fn terminate_merge_session(db: &Database) {
-    let crate::Pools::Postgres(server) = db.pools() else { return };
+    let crate::engine::Pools::Postgres(server) = db.pools() else { return };
     let text = r"
         SELECT count(pg_terminate_backend(pid, 5000))
           FROM pg_stat_activity

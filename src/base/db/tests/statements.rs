@@ -1,13 +1,14 @@
 //! Prepares every SQL statement of the database module on the engines that it targets.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use sqlx::{Connection, Executor, PgConnection, SqliteConnection};
 
 use crate::Engine;
+use crate::engine::markers;
 use crate::scratch::ScratchDatabase;
 use crate::simulation::{SimulationDatabase, Snapshot};
-use crate::testing::statements::{Statement, statements};
+use crate::testing::statements::{Statement, statements, statements_for};
 
 #[test]
 fn statement_labels_are_unique() {
@@ -19,6 +20,70 @@ fn statement_labels_are_unique() {
         let plain = name.trim_end_matches(", sqlite").trim_end_matches(", postgres");
         assert!(plain.split_once("::").is_some(), "{name:?} is not of the form module::function");
     }
+}
+
+/// Reduces a statement to its words, without its label, list binding, row locks, casts and hints.
+fn essence(text: &str) -> String {
+    const SPELLINGS: [(&str, &str); 14] = [
+        (" in select value from json_each ", " in "),
+        (" = any array ", " in "),
+        (" = any ", " in "),
+        (" < > all ", " not in "),
+        (" for no key update ", " for update "),
+        (" for share ", " for update "),
+        (" skip locked ", " "),
+        (" cast ", " "),
+        (" as bigint ", " "),
+        (" as text ", " "),
+        (" as boolean ", " "),
+        (" cross join ", " join "),
+        (" + 0 ", " "),
+        (" | | ' ' ", " "),
+    ];
+    const WITH_OPERAND: [&str; 4] = [" for update of ", " : : ", " collate ", " indexed by "];
+
+    let text = markers::expand(text, Engine::Postgres).to_lowercase();
+    let mut spaced = String::new();
+    for character in text.split_once("*/").unwrap().1.chars() {
+        match character {
+            '(' | ')' | '[' | ']' | '"' => spaced.push(' '),
+            'a'..='z' | '0'..='9' | '_' | '$' => spaced.push(character),
+            _ => spaced.extend([' ', character, ' ']),
+        }
+    }
+    let mut words = spaced.split_whitespace().collect::<Vec<_>>().join(" ") + " ";
+    for (spelling, plain) in SPELLINGS {
+        words = words.replace(spelling, plain);
+    }
+    for keyword in WITH_OPERAND {
+        while let Some((before, after)) = words.split_once(keyword) {
+            words = format!("{before} {}", after.split_once(' ').unwrap().1);
+        }
+    }
+    words.replace(" for update ", " ")
+}
+
+#[test]
+fn essence_ignores_list_binding_locks_casts_and_hints() {
+    let plain = essence("/* a */ FROM t WHERE id {IN $1}");
+    for variant in [
+        "/* b */ FROM t INDEXED BY i WHERE id + 0 IN (SELECT value FROM json_each($1))",
+        "/* c */ FROM t WHERE id = ANY($1::bigint[]) FOR NO KEY UPDATE OF t SKIP LOCKED",
+        "/* d */ FROM t WHERE CAST(id AS BIGINT) {IN $1} {FOR UPDATE}",
+    ] {
+        assert_eq!(essence(variant), plain);
+    }
+    assert_ne!(essence("/* e */ FROM t WHERE id {NOT IN $1}"), plain);
+}
+
+#[test]
+fn statements_differ_in_more_than_list_binding_locks_casts_and_hints() {
+    let mut labels: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    for Statement { label, text } in statements() {
+        labels.entry(essence(&text)).or_default().push(label);
+    }
+    let alike: Vec<_> = labels.values().filter(|labels| labels.len() > 1).collect();
+    assert!(alike.is_empty(), "share one statement, with markers if needed: {alike:?}");
 }
 
 // These suffixes exempt a statement from the checks on a fleet's database.
@@ -41,7 +106,7 @@ async fn every_simulation_statement_is_prepared_on_a_copy() {
     let copy = SimulationDatabase::create().await.unwrap();
     let snapshot = Snapshot::read(scratch.database(), &copy, None).await.unwrap();
     copy.restore(&snapshot).await.unwrap();
-    let path = copy.database().url.replace("sqlite:", "sqlite://");
+    let path = copy.database().url().replace("sqlite:", "sqlite://");
     let mut connection = SqliteConnection::connect(&path).await.unwrap();
     for Statement { label, text } in statements().into_iter().filter(Statement::is_for_simulation) {
         // `restore` has run these, and they are valid only once.
@@ -73,9 +138,7 @@ async fn every_statement_is_prepared_on_sqlite() {
     let scratch = ScratchDatabase::sqlite().await.unwrap();
     let path = scratch.url().replace("sqlite:", "sqlite://");
     let mut connection = SqliteConnection::connect(&path).await.unwrap();
-    for Statement { label, text } in
-        statements().into_iter().filter(|statement| statement.is_for(Engine::Sqlite))
-    {
+    for Statement { label, text } in statements_for(Engine::Sqlite) {
         if text.contains("CREATE TEMP TABLE") {
             connection
                 .execute(sqlx::AssertSqlSafe(text))
@@ -95,9 +158,7 @@ async fn every_statement_is_prepared_on_sqlite() {
 async fn prepare_on_postgres(url: &str) -> Vec<(String, usize)> {
     let mut connection = PgConnection::connect(url).await.unwrap();
     let mut widths = Vec::new();
-    for Statement { label, text } in
-        statements().into_iter().filter(|statement| statement.is_for(Engine::Postgres))
-    {
+    for Statement { label, text } in statements_for(Engine::Postgres) {
         if text.contains("CREATE TEMP TABLE") {
             connection
                 .execute(sqlx::AssertSqlSafe(text))

@@ -14,14 +14,15 @@ use super::{
     STATEMENTS, execute, fileservers, merge, merge_target, next_tick, on_each_engine, query_i64,
     repository, violation,
 };
-use crate::findings::MergeParams;
-use crate::goals::{self, GoalRegistration};
-use crate::revisions::{self, NewRevision};
+use crate::Database;
+use crate::policy::{exceptions, storage_limits};
+use crate::reconcile::circuit_breakers;
+use crate::reconcile::findings::MergeParams;
+use crate::reconcile::goals::{self, GoalRegistration};
+use crate::reconcile::revisions::{self, NewRevision};
+use crate::serving::pushes;
 use crate::simulation::{SimulationDatabase, Snapshot};
-use crate::{
-    Database, circuit_breakers, exceptions, lfs, maintenance, owners, pushes, repositories,
-    storage_limits,
-};
+use crate::storage::{lfs, maintenance, owners, repositories};
 
 const USAGE: &str = r"
     SELECT owner, repositories, bytes, lfs_bytes, shared_bytes

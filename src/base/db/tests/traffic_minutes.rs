@@ -5,8 +5,8 @@ use trued_model::traffic::{Account, Operation, TrafficMinute, TrafficTotals};
 use trued_model::{ByteSize, Millis, Timestamp};
 
 use super::{fileservers, on_each_engine, query_i64};
-use crate::history::{HistoryTable, expire};
-use crate::traffic_minutes::record;
+use crate::reconcile::history::{HistoryTable, expire};
+use crate::serving::traffic_minutes::record;
 
 fn report(minute: i64, bucket: i64, requests: i64) -> [TrafficMinute; 1] {
     let totals = TrafficTotals {

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use trued_model::trend::{RequestCounts, RequestKind};
+use trued_model::request_counts::{RequestCounts, RequestKind};
 use trued_model::{ByteSize, Millis, Timestamp};
 
 use super::{fileservers, on_each_engine};
-use crate::fileserver_minutes::{self, FileserverMinute};
-use crate::history::{HistoryTable, expire};
-use crate::request_minutes;
+use crate::reconcile::history::{HistoryTable, expire};
+use crate::serving::request_minutes;
+use crate::topology::fileserver_minutes::{self, FileserverMinute};
 
 const HOUR: Duration = Duration::from_hours(1);
 

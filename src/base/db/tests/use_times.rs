@@ -3,9 +3,11 @@
 use trued_model::id::RepositoryId;
 
 use super::{execute, fileservers, next_tick, on_each_engine, postgres, repository};
+use crate::Database;
 use crate::engine::transaction::Tx;
-use crate::use_times::{self, UseTimes, record_reads};
-use crate::{Database, repositories};
+use crate::scratch::ScratchDatabase;
+use crate::serving::use_times::{self, UseTimes, record_reads};
+use crate::storage::repositories;
 
 async fn times(db: &Database, id: RepositoryId) -> UseTimes {
     use_times::of(db, id).await.unwrap().unwrap()
@@ -62,4 +64,27 @@ async fn locked_repository_is_returned_instead_of_awaited() {
     push.commit().await.unwrap();
     assert!(record_reads(db, &[busy]).await.unwrap().is_empty());
     assert!(times(db, busy).await.last_read_at.is_some());
+}
+
+/// Returns a database whose clock advances with every reading, as PostgreSQL's sometimes does.
+pub(super) async fn with_ticking_clock() -> Option<ScratchDatabase> {
+    let scratch = postgres().await?;
+    execute(scratch.database(), "CREATE SEQUENCE ticks START 1800000000000").await;
+    let clock = "CREATE OR REPLACE VIEW clock AS SELECT nextval('ticks') AS now";
+    execute(scratch.database(), clock).await;
+    Some(scratch)
+}
+
+#[tokio::test]
+async fn creation_and_read_each_record_one_time() {
+    let Some(scratch) = with_ticking_clock().await else { return };
+    let db = scratch.database();
+    let on = fileservers(db, 3).await;
+    let id = repository(db, "a", 3, &on).await.id;
+    let new = times(db, id).await;
+    assert_eq!(new.created_at, new.last_used_at);
+
+    record_reads(db, &[id]).await.unwrap();
+    let read = times(db, id).await;
+    assert_eq!(read.last_read_at, Some(read.last_used_at));
 }

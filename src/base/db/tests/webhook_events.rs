@@ -1,18 +1,30 @@
 //! Tests that the outbox gets one event per committed push, and releases them in order.
 
+mod fleet;
+
 use std::time::Duration;
 
 use trued_model::ByteSize;
-use trued_model::event::FleetEventKind::Push;
+use trued_model::event::EventQueue::Repository;
+use trued_model::event::FleetEventKind::{self, Push, RepositoryCreated, RepositoryRemoved};
+use trued_model::event::GoalFilter;
+use trued_model::goal::Severity;
 use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::wire::push::{RefCommand, RefName};
 
 use super::{execute, fileservers, on_each_engine, query_i64, repository, test_checksum};
 use crate::Database;
-use crate::pushes::{
+use crate::serving::pushes::{
     self, Adoption, ClosedState, OpenOutcome, OpenPushRequest, PushEntry, PushHandle,
 };
-use crate::webhook_events::{self, SubscriptionStatus, WebhookEvent};
+use crate::storage::repositories;
+use crate::webhook_events::deliveries::{self, WebhookEvent};
+use crate::webhook_events::subscriptions::{self, SubscriptionStatus};
+
+pub(super) async fn subscribe(db: &Database, webhook: &str, kinds: &[FleetEventKind]) {
+    let filter = GoalFilter { goals: Vec::new(), min_severity: Severity::Low };
+    subscriptions::subscribe(db, webhook, kinds, &filter).await.unwrap();
+}
 
 /// Opens a batch with one push per entry, which gives its user and number of ref updates.
 async fn open(
@@ -27,7 +39,7 @@ async fn open(
         .iter()
         .map(|&(pusher, count)| PushEntry { pusher, commands: &commands[..count] })
         .collect();
-    let base_version = crate::repositories::by_id(db, id).await.unwrap().unwrap().version;
+    let base_version = repositories::by_id(db, id).await.unwrap().unwrap().version;
     let request = OpenPushRequest {
         repository: id,
         router: "r1",
@@ -53,8 +65,8 @@ async fn commit(db: &Database, id: RepositoryId, on: &[FileserverId], batch: &[(
 /// Acknowledges events until none is due, and returns them.
 async fn drain(db: &Database, webhook: &str) -> Vec<WebhookEvent> {
     let mut all = Vec::new();
-    while let Some(event) = webhook_events::due(db, webhook, Push, 1).await.unwrap().pop() {
-        webhook_events::acknowledge(db, &event).await.unwrap();
+    while let Some(event) = deliveries::due(db, webhook, Repository, 1).await.unwrap().pop() {
+        deliveries::acknowledge(db, &event).await.unwrap();
         all.push(event);
     }
     all
@@ -70,7 +82,7 @@ on_each_engine! {
         let new = test_checksum(2);
         let id = repository(db, "r", 3, &on).await.id;
         commit(db, id, &on, &[("unsubscribed", 1)]).await;
-        webhook_events::subscribe(db, "ci", Push, None).await.unwrap();
+        subscribe(db, "ci", &[Push]).await;
         commit(db, id, &on, &[("ann", 1), ("bob", 1_001), ("cy", 1_000)]).await;
         let push = open(db, id, &on, &[("aborted", 1), ("aborted", 1)]).await;
         assert!(pushes::abort(db, push, &[]).await.unwrap());
@@ -78,7 +90,7 @@ on_each_engine! {
             let push = open(db, id, &on, &[(pusher, 1), (pusher, 0)]).await;
             for is_first in [true, false] {
                 let state = if committed { ClosedState::Committed } else { ClosedState::Aborted };
-let closed = pushes::close_recovered(db, push, state, &new, &on, "w").await;
+                let closed = pushes::close_recovered(db, push, state, &new, &on, "w").await;
                 assert_eq!(closed.unwrap(), is_first);
             }
         }
@@ -101,7 +113,7 @@ let closed = pushes::close_recovered(db, push, state, &new, &on, "w").await;
         let events = drain(db, "ci").await;
         assert_eq!(pushers(&events), ["ann", "bob", "cy", "recovered", "recovered", ""]);
         let summary = |event: &WebhookEvent| {
-            assert_eq!(event.repository.as_str(), "r");
+            assert_eq!(event.repository.as_deref(), Some("r"));
             assert_eq!(event.repository_id, Some(id));
             let commands: Vec<RefCommand> = serde_json::from_str(&event.commands).unwrap();
             (event.version, commands.len(), event.truncated, event.push_id.is_some())
@@ -118,28 +130,49 @@ let closed = pushes::close_recovered(db, push, state, &new, &on, "w").await;
         assert_eq!(query_i64(db, "SELECT count(*) FROM webhook_events").await, 0);
     }
 
+    async fn creation_and_removal_are_in_order_with_pushes(db) {
+        let on = fileservers(db, 3).await;
+        subscribe(db, "ci", &[RepositoryCreated, Push, RepositoryRemoved]).await;
+        subscribe(db, "removals", &[RepositoryRemoved]).await;
+        let id = repository(db, "r", 3, &on).await.id;
+        commit(db, id, &on, &[("ann", 1)]).await;
+        repositories::remove(db, id).await.unwrap();
+        repositories::remove(db, id).await.unwrap_err();
+        repositories::check_undelete(db, id, "s").await.unwrap();
+        repositories::undelete(db, id, "s").await.unwrap();
+
+        assert_eq!(deliveries::due(db, "ci", Repository, 9).await.unwrap().len(), 1);
+        let events = drain(db, "ci").await.into_iter();
+        let events: Vec<_> =
+            events.map(|event| format!("{} {}", event.event, event.repository.unwrap())).collect();
+        let expected =
+            ["repository-created r", "push r", "repository-removed r", "repository-created s"];
+        assert_eq!(events, expected);
+        assert_eq!(drain(db, "removals").await.len(), 1);
+    }
+
     async fn failed_event_blocks_only_its_own_queue(db) {
         let on = fileservers(db, 3).await;
         let one = repository(db, "one", 3, &on).await.id;
         let two = repository(db, "two", 3, &on).await.id;
         for webhook in ["ci", "other", "gone", "ci"] {
-            webhook_events::subscribe(db, webhook, Push, None).await.unwrap();
+            subscribe(db, webhook, &[Push]).await;
         }
         commit(db, one, &on, &[("a", 1), ("b", 1)]).await;
         commit(db, two, &on, &[("c", 1)]).await;
-        let due = webhook_events::due(db, "ci", Push, 9).await.unwrap();
+        let due = deliveries::due(db, "ci", Repository, 9).await.unwrap();
         assert_eq!(pushers(&due), ["a", "c"]);
-        webhook_events::defer(db, &due[0], "rejected", Duration::from_mins(10)).await.unwrap();
+        deliveries::defer(db, &due[0], "rejected", Duration::from_mins(10)).await.unwrap();
         commit(db, one, &on, &[("d", 1)]).await;
-        webhook_events::unsubscribe(db, "gone", Push).await.unwrap();
+        subscriptions::unsubscribe(db, "gone", Repository).await.unwrap();
         commit(db, two, &on, &[("e", 1)]).await;
         assert_eq!(pushers(&drain(db, "other").await), ["a", "b", "c", "d", "e"]);
         assert_eq!(pushers(&drain(db, "ci").await), ["c", "e"]);
         for (webhook, subscribed, undelivered) in [("ci", true, 3), ("gone", false, 0)] {
             let expected = SubscriptionStatus { subscribed, active: false, undelivered };
-            assert_eq!(webhook_events::status(db, webhook, Push).await.unwrap(), expected);
+            assert_eq!(subscriptions::status(db, webhook, Repository).await.unwrap(), expected);
         }
-        webhook_events::defer(db, &due[0], "rejected", Duration::ZERO).await.unwrap();
+        deliveries::defer(db, &due[0], "rejected", Duration::ZERO).await.unwrap();
         let events = drain(db, "ci").await;
         assert_eq!(pushers(&events), vec!["a", "b", "d"]);
         assert_eq!(events[0].failures, 2);
@@ -148,16 +181,16 @@ let closed = pushes::close_recovered(db, push, state, &new, &on, "w").await;
     async fn acknowledgement_racing_a_push_strands_no_event(db) {
         let on = fileservers(db, 3).await;
         let id = repository(db, "r", 3, &on).await.id;
-        webhook_events::subscribe(db, "ci", Push, None).await.unwrap();
+        subscribe(db, "ci", &[Push]).await;
         commit(db, id, &on, &[("ann", 1)]).await;
         for round in 0..20 {
-            let due = webhook_events::due(db, "ci", Push, 9).await.unwrap();
+            let due = deliveries::due(db, "ci", Repository, 9).await.unwrap();
             assert_eq!(due.len(), 1, "round {round}");
             let push = open(db, id, &on, &[("ann", 1)]).await;
             let new = test_checksum(2);
             let (committed, acknowledged) = tokio::join!(
                 Box::pin(pushes::commit(db, push, &new, &on, ByteSize::ZERO)),
-                Box::pin(webhook_events::acknowledge(db, &due[0])),
+                Box::pin(deliveries::acknowledge(db, &due[0])),
             );
             assert!(committed.unwrap() && acknowledged.is_ok());
         }

@@ -5,11 +5,11 @@ use std::time::Duration;
 use futures::FutureExt as _;
 
 use super::{execute, on_each_engine};
-use crate::Pools;
+use crate::engine::Pools;
 use crate::engine::pool_monitor::probe_commit;
 use crate::engine::transaction::Tx;
 use crate::engine::write_times::WriteTimes;
-use crate::leases;
+use crate::reconcile::leases;
 use crate::testing::postgres;
 
 const MINUTE: Duration = Duration::from_mins(1);

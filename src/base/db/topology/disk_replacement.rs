@@ -3,12 +3,14 @@
 //! Joining stores the token's name in `fileservers.disk_token`, and adopting any storage root
 //! clears it. So an interrupted acceptance is repeated, and a token covers only one disk.
 
+use trued_model::audit::AuditAction;
 use trued_model::fleet::Health;
 use trued_model::id::FileserverId;
 
-use crate::audit::{self, AuditEvent};
+use super::{drains, fileservers};
+use crate::access::audit::{self, AuditEvent};
 use crate::engine::values::Ids;
-use crate::{Database, Result, SqlContext, drains, fileservers};
+use crate::{Database, Result};
 
 /// What [`accept`] did.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -32,41 +34,21 @@ pub async fn last_replicas(
     sources: &[FileserverId],
 ) -> Result<i64> {
     // `+ 0` makes SQLite read a repository's few replicas instead of looking up every source.
-    let sql = db.engine().sql(
-        r"/* disk_replacement::last_replicas, sqlite */
-          SELECT count(*)
-            FROM replicas r
-            JOIN repositories p ON p.id = r.repository_id
-           WHERE r.fileserver_id = $1
-             AND (r.state IN ('live', 'leaving') OR (p.removed_at IS NOT NULL AND r.in_sync))
-             AND NOT EXISTS (SELECT 1
-                               FROM replicas o
-                              WHERE o.repository_id = r.repository_id
-                                AND o.fileserver_id <> r.fileserver_id
-                                AND (o.state IN ('live', 'leaving') OR p.removed_at IS NOT NULL)
-                                AND o.in_sync
-                                AND o.fileserver_id + 0 IN (SELECT value FROM json_each($2)))",
-        r"/* disk_replacement::last_replicas, postgres */
-          SELECT count(*)
-            FROM replicas r
-            JOIN repositories p ON p.id = r.repository_id
-           WHERE r.fileserver_id = $1
-             AND (r.state IN ('live', 'leaving') OR (p.removed_at IS NOT NULL AND r.in_sync))
-             AND NOT EXISTS (SELECT 1
-                               FROM replicas o
-                              WHERE o.repository_id = r.repository_id
-                                AND o.fileserver_id <> r.fileserver_id
-                                AND (o.state IN ('live', 'leaving') OR p.removed_at IS NOT NULL)
-                                AND o.in_sync
-                                AND o.fileserver_id = ANY($2))",
-    );
+    let sql = r"/* disk_replacement::last_replicas */
+        SELECT count(*)
+          FROM replicas r
+          JOIN repositories p ON p.id = r.repository_id
+         WHERE r.fileserver_id = $1
+           AND (r.state IN ('live', 'leaving') OR (p.removed_at IS NOT NULL AND r.in_sync))
+           AND NOT EXISTS (SELECT 1
+                             FROM replicas o
+                            WHERE o.repository_id = r.repository_id
+                              AND o.fileserver_id <> r.fileserver_id
+                              AND (o.state IN ('live', 'leaving') OR p.removed_at IS NOT NULL)
+                              AND o.in_sync
+                              AND o.fileserver_id {sqlite: + 0} {IN $2})";
     let sources = Ids::of(sources);
-    db.read(sql)
-        .bind(id)
-        .bind(&sources)
-        .scalar()
-        .await
-        .sql_context("counting a fileserver's last replicas")
+    db.read(sql).bind(id).bind(&sources).scalar().await
 }
 
 /// Counts [`last_replicas`] by the recorded health of the other fileservers. That lags a failure by
@@ -100,8 +82,7 @@ pub async fn accept(
         )
         .bind(id)
         .fetch_optional()
-        .await
-        .sql_context("checking for a disk replacement")?;
+        .await?;
     let Some((name, token)) = requested else { return Ok(Acceptance::NotRequested) };
 
     // The previous disk may only be unmounted.
@@ -123,8 +104,7 @@ pub async fn accept(
         .bind(id)
         .bind(token.as_str())
         .execute()
-        .await
-        .sql_context("refusing a disk replacement")?;
+        .await?;
         return Ok(Acceptance::Refused(last));
     }
 
@@ -133,7 +113,7 @@ pub async fn accept(
     let actor = format!("join-token:{token}");
     let event = AuditEvent {
         actor: &actor,
-        action: "fileserver.accept-empty",
+        action: AuditAction::FileserverAcceptEmpty,
         subject: &name,
         reason: None,
         detail: serde_json::json!({ "replicas": replicas }),

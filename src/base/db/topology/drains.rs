@@ -12,10 +12,11 @@ use trued_model::fleet::{Health, Intent};
 use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::{ByteSize, Timestamp};
 
-use crate::engine::transaction::{Tx, retry_conflicts};
+use super::fileservers;
+use crate::engine::transaction::{Transactional, Tx, retry_conflicts};
 use crate::engine::values::{Ids, Strings};
-use crate::purges::tombstone_if_empty;
-use crate::{Database, DatabaseError, Result, SqlContext, fileservers, repositories};
+use crate::storage::purges::tombstone_if_empty;
+use crate::{Database, DatabaseError, Result, repository_lock, webhook_events};
 
 /// Number of a fileserver's repositories processed per batch.
 const BATCH_SIZE: i64 = 2_000;
@@ -86,11 +87,11 @@ pub struct Evacuation<'a> {
     pub dry_run: bool,
 }
 
-/// Starts evacuating fileservers if `decide` approves, and returns its decision. `decide` receives
+/// Starts evacuating fileservers if `decide` agrees, and returns its decision. `decide` receives
 /// every fileserver that would then be leaving, and the capacity required. Concurrent evacuation
 /// changes are blocked meanwhile.
 pub async fn evacuate<T, E>(
-    db: &Database,
+    db: &dyn Transactional,
     evacuation: Evacuation<'_>,
     decide: impl FnOnce(&[FileserverId], &EvacuationTotals) -> std::result::Result<T, E>,
 ) -> Result<std::result::Result<T, E>> {
@@ -98,7 +99,7 @@ pub async fn evacuate<T, E>(
         evacuation.fileservers.contains(id) || matches!(intent, Intent::Evacuate | Intent::Retire)
     };
 
-    let mut expected: Vec<FileserverId> = fileservers::all(db)
+    let mut expected: Vec<FileserverId> = fileservers::all(db.unaudited())
         .await?
         .into_iter()
         .filter(|fileserver| is_leaving(&fileserver.id, fileserver.intent))
@@ -133,22 +134,17 @@ pub async fn evacuate<T, E>(
 
 /// Locks all fileserver rows until the transaction ends and returns their intents.
 pub(crate) async fn lock(tx: &mut Tx) -> Result<Vec<(FileserverId, Intent)>> {
-    let sql = tx.engine().sql(
-        r"/* drains::lock, sqlite */
-          SELECT id, intent
-            FROM fileservers
-           ORDER BY id",
-        r"/* drains::lock, postgres */
-          SELECT id, intent
-            FROM fileservers
-           ORDER BY id
-             FOR NO KEY UPDATE",
-    );
-    tx.query(sql).fetch_all().await.sql_context("locking fileservers")
+    let sql = r"/* drains::lock */
+        SELECT id, intent
+          FROM fileservers
+         ORDER BY id
+          {FOR NO KEY UPDATE}";
+    tx.query(sql).fetch_all().await
 }
 
-const TOTALS_SQLITE: &str = r"/* drains::compute_totals, sqlite */
-    WITH leaving AS (SELECT value AS id FROM json_each($1)),
+const TOTALS: &str = r"/* drains::compute_totals */
+    WITH leaving AS (SELECT {sqlite: value AS id FROM json_each($1)}
+                            {postgres: unnest(CAST($1 AS BIGINT[])) AS id}),
     wanted AS (
       SELECT p.id, p.bytes, held.base_id, held.shared_bytes,
              p.removed_at IS NOT NULL AS is_removed,
@@ -164,58 +160,7 @@ const TOTALS_SQLITE: &str = r"/* drains::compute_totals, sqlite */
                           max(base_id) AS base_id,
                           max(shared_bytes) AS shared_bytes
                      FROM replicas
-                    WHERE fileserver_id IN (SELECT id FROM leaving)
-                      AND state <> 'creating'
-                    GROUP BY repository_id + 0) AS held
-       CROSS JOIN repositories p
-       WHERE p.id = held.id
-    ),
-    short AS (
-      SELECT w.bytes, w.base_id, w.shared_bytes, w.factor,
-             w.factor - (SELECT count(*)
-                           FROM replicas o
-                           JOIN fileservers f ON f.id = o.fileserver_id
-                          WHERE o.repository_id = w.id
-                            AND f.counts_for_replication
-                            AND (o.state = 'live' OR (w.is_removed AND o.in_sync))
-                            AND f.id NOT IN (SELECT id FROM leaving)) AS missing
-        FROM wanted w
-    ),
-    by_base AS (
-      SELECT count(*) AS repositories,
-             max(factor) AS factor,
-             sum(missing * (bytes - shared_bytes)) + max(missing * shared_bytes) AS bytes,
-             sum(bytes - shared_bytes) + max(shared_bytes) AS unique_bytes,
-             max(bytes) AS largest_bytes
-        FROM short
-       WHERE missing > 0
-       GROUP BY base_id
-    )
-    SELECT CAST(COALESCE(sum(repositories), 0) AS BIGINT) AS repositories,
-           COALESCE(max(factor), 0) AS max_replication_factor,
-           CAST(COALESCE(sum(bytes), 0) AS BIGINT) AS bytes,
-           CAST(COALESCE(sum(unique_bytes), 0) AS BIGINT) AS unique_bytes,
-           COALESCE(max(largest_bytes), 0) AS largest_bytes
-      FROM by_base";
-
-const TOTALS_POSTGRES: &str = r"/* drains::compute_totals, postgres */
-    WITH leaving AS (SELECT unnest(CAST($1 AS BIGINT[])) AS id),
-    wanted AS (
-      SELECT p.id, p.bytes, held.base_id, held.shared_bytes,
-             p.removed_at IS NOT NULL AS is_removed,
-             CASE
-               WHEN p.removed_at IS NOT NULL AND s.remaining < p.replication_factor
-               THEN s.remaining
-               ELSE p.replication_factor
-             END AS factor
-        FROM (SELECT count(*) AS remaining
-                FROM fileservers
-               WHERE id NOT IN (SELECT id FROM leaving)) AS s
-       CROSS JOIN (SELECT repository_id + 0 AS id,
-                          max(base_id) AS base_id,
-                          max(shared_bytes) AS shared_bytes
-                     FROM replicas
-                    WHERE fileserver_id = ANY($1)
+                    WHERE fileserver_id {IN $1}
                       AND state <> 'creating'
                     GROUP BY repository_id + 0) AS held
        CROSS JOIN repositories p
@@ -253,76 +198,38 @@ const TOTALS_POSTGRES: &str = r"/* drains::compute_totals, postgres */
 /// repository needs at most one replica on each remaining fileserver. The forks of a base can
 /// share their destinations, so it counts once for each replica that one of them lacks.
 async fn compute_totals(tx: &mut Tx, leaving: &Ids) -> Result<EvacuationTotals> {
-    let context = "computing the capacity needed for an evacuation";
-    let sql = tx.engine().sql(TOTALS_SQLITE, TOTALS_POSTGRES);
-    let totals: EvacuationTotals =
-        tx.query(sql).bind(leaving).fetch_one().await.sql_context(context)?;
+    let totals: EvacuationTotals = tx.query(TOTALS).bind(leaving).fetch_one().await?;
 
-    let sql = tx.engine().sql(
-        r"/* drains::bytes_by_fileserver, sqlite */
-          SELECT fileserver_id, CAST(sum(bytes) AS BIGINT)
-            FROM (SELECT r.fileserver_id,
-                         sum(r.bytes - r.shared_bytes) + max(r.shared_bytes) AS bytes
-                    FROM replicas r
-                   WHERE r.fileserver_id IN (SELECT value FROM json_each($1))
-                     AND r.state IN ('live', 'leaving')
-                   GROUP BY r.fileserver_id, r.base_id) AS by_base
-           GROUP BY fileserver_id",
-        r"/* drains::bytes_by_fileserver, postgres */
-          SELECT fileserver_id, CAST(sum(bytes) AS BIGINT)
-            FROM (SELECT r.fileserver_id,
-                         sum(r.bytes - r.shared_bytes) + max(r.shared_bytes) AS bytes
-                    FROM replicas r
-                   WHERE r.fileserver_id = ANY($1)
-                     AND r.state IN ('live', 'leaving')
-                   GROUP BY r.fileserver_id, r.base_id) AS by_base
-           GROUP BY fileserver_id",
-    );
-    let bytes_by_fileserver = tx.query(sql).bind(leaving).fetch_all().await.sql_context(context)?;
+    let sql = r"/* drains::bytes_by_fileserver */
+        SELECT fileserver_id, CAST(sum(bytes) AS BIGINT)
+          FROM (SELECT r.fileserver_id,
+                       sum(r.bytes - r.shared_bytes) + max(r.shared_bytes) AS bytes
+                  FROM replicas r
+                 WHERE r.fileserver_id {IN $1}
+                   AND r.state IN ('live', 'leaving')
+                 GROUP BY r.fileserver_id, r.base_id) AS by_base
+         GROUP BY fileserver_id";
+    let bytes_by_fileserver = tx.query(sql).bind(leaving).fetch_all().await?;
     Ok(EvacuationTotals { bytes_by_fileserver, ..totals })
 }
 
 async fn mark_evacuating(tx: &mut Tx, evacuation: Evacuation<'_>) -> Result<()> {
-    let sql = tx.engine().sql(
-        r"/* drains::mark_evacuating, sqlite */
-          UPDATE fileservers
-             SET intent = 'evacuate',
-                 counts_for_replication = FALSE,
-                 lost_at = CASE WHEN $2 THEN (SELECT now FROM clock) ELSE lost_at END,
-                 drain_since = (SELECT now FROM clock),
-                 drain_moved_at = (SELECT now FROM clock),
-                 drain_replicas = (
-                   SELECT count(*)
-                     FROM replicas r
-                    WHERE r.fileserver_id = fileservers.id),
-                 drain_left = (
-                   SELECT count(*)
-                     FROM replicas r
-                    WHERE r.fileserver_id = fileservers.id)
-           WHERE id IN (SELECT value FROM json_each($1))",
-        r"/* drains::mark_evacuating, postgres */
-          UPDATE fileservers
-             SET intent = 'evacuate',
-                 counts_for_replication = FALSE,
-                 lost_at = CASE WHEN $2 THEN (SELECT now FROM clock) ELSE lost_at END,
-                 drain_since = (SELECT now FROM clock),
-                 drain_moved_at = (SELECT now FROM clock),
-                 drain_replicas = (
-                   SELECT count(*)
-                     FROM replicas r
-                    WHERE r.fileserver_id = fileservers.id),
-                 drain_left = (
-                   SELECT count(*)
-                     FROM replicas r
-                    WHERE r.fileserver_id = fileservers.id)
-           WHERE id = ANY($1)",
-    );
-    tx.query(sql)
-        .bind(Ids::of(evacuation.fileservers))
-        .bind(evacuation.lost)
-        .execute()
-        .await
-        .sql_context("starting an evacuation")?;
+    let sql = r"/* drains::mark_evacuating */
+        UPDATE fileservers
+           SET intent = 'evacuate',
+               counts_for_replication = FALSE,
+               lost_at = CASE WHEN $2 THEN (SELECT now FROM clock) ELSE lost_at END,
+               (drain_since, drain_moved_at) = (SELECT now, now FROM clock),
+               drain_replicas = (
+                 SELECT count(*)
+                   FROM replicas r
+                  WHERE r.fileserver_id = fileservers.id),
+               drain_left = (
+                 SELECT count(*)
+                   FROM replicas r
+                  WHERE r.fileserver_id = fileservers.id)
+         WHERE id {IN $1}";
+    tx.query(sql).bind(Ids::of(evacuation.fileservers)).bind(evacuation.lost).execute().await?;
     Ok(())
 }
 
@@ -350,30 +257,44 @@ pub async fn all(db: &Database) -> Result<Vec<Drain>> {
     )
     .fetch_all()
     .await
-    .sql_context("reading evacuations")
 }
 
-/// Updates each evacuation's remaining replica count and the time it last changed. Also sets the
-/// start time of evacuations begun by another version. Returns the number of rows changed.
+/// Updates each evacuation's remaining replica count and the time it last changed, and reports
+/// those that are done to webhooks. Also sets the start time of evacuations begun by another
+/// version. Returns the number of counts that changed.
 pub async fn record_progress(db: &Database) -> Result<u64> {
-    let is_evacuating: bool = db
+    let evacuating: Vec<(FileserverId, bool)> = db
         .read(
-            r"/* drains::any */
-              SELECT EXISTS (SELECT 1 FROM fileservers WHERE intent = 'evacuate')",
+            r"/* drains::evacuating */
+              SELECT id, COALESCE(drain_left, 1) = 0 AND drain_reported IS DISTINCT FROM drain_since
+                FROM fileservers
+               WHERE intent = 'evacuate'",
         )
-        .scalar()
-        .await
-        .sql_context("checking for evacuations")?;
-    if !is_evacuating {
+        .fetch_all()
+        .await?;
+    if evacuating.is_empty() {
         return Ok(0);
     }
+    let changed = count_remaining(db).await?;
+    if evacuating.iter().any(|&(_, is_unreported)| is_unreported) {
+        for drain in all(db).await? {
+            if evacuating.contains(&(drain.id, true)) && drain.is_done(drain.left) {
+                let mut tx = Tx::begin(db).await?;
+                webhook_events::fleet::add_drain_done(&mut tx, drain.id).await?;
+                tx.commit().await?;
+            }
+        }
+    }
+    Ok(changed)
+}
 
+async fn count_remaining(db: &Database) -> Result<u64> {
     db.write(
         r"/* drains::record_progress */
           UPDATE fileservers
              SET drain_left = c.held,
-                 drain_moved_at = (SELECT now FROM clock),
-                 drain_since = COALESCE(drain_since, (SELECT now FROM clock)),
+                 (drain_since, drain_moved_at) =
+                 (SELECT COALESCE(drain_since, now), now FROM clock),
                  drain_replicas = COALESCE(drain_replicas, c.held)
             FROM (SELECT f.id,
                          CASE
@@ -388,7 +309,6 @@ pub async fn record_progress(db: &Database) -> Result<u64> {
     .bind(EXACT_COUNT_LIMIT)
     .execute()
     .await
-    .sql_context("recording evacuation progress")
 }
 
 /// The number and total size of a fileserver's replicas.
@@ -413,7 +333,6 @@ pub async fn replica_usage(db: &Database, id: FileserverId) -> Result<ReplicaUsa
     .bind(id)
     .fetch_one()
     .await
-    .sql_context("counting a fileserver's replicas")
 }
 
 /// Returns a fileserver's replica counter if it exceeds the threshold for exact counting.
@@ -428,7 +347,6 @@ pub async fn approximate_replica_count(db: &Database, id: FileserverId) -> Resul
     .bind(EXACT_COUNT_LIMIT)
     .optional_scalar()
     .await
-    .sql_context("reading a fileserver's replica counter")
 }
 
 /// Returns the next batch of repositories on a fileserver, ordered by ID.
@@ -450,7 +368,6 @@ async fn repositories_page(
     .bind(BATCH_SIZE)
     .scalars()
     .await
-    .sql_context("listing a fileserver's repositories")
 }
 
 /// Confirms that a fileserver returned with an empty storage root. Marks its replicas as corrupt in
@@ -469,8 +386,7 @@ pub async fn accept_empty(db: &Database, id: FileserverId) -> Result<u64> {
         )
         .bind(id)
         .optional_scalar()
-        .await
-        .sql_context("checking a fileserver's storage root")?;
+        .await?;
     if empty_since.flatten().is_none() {
         return Err(DatabaseError::Rejected("its storage root has not changed".to_owned()));
     }
@@ -498,42 +414,24 @@ pub async fn accept_empty(db: &Database, id: FileserverId) -> Result<u64> {
     )
     .bind(id)
     .execute()
-    .await
-    .sql_context("accepting a fileserver's new storage root")?;
+    .await?;
     Ok(marked)
 }
 
 /// Also marks replicas of removed repositories, which can no longer be used for an undelete.
 async fn try_invalidate(db: &Database, id: FileserverId, page: &Ids) -> Result<u64> {
     let mut tx = Tx::begin(db).await?;
-    repositories::lock_all(&mut tx, page).await?;
-    let sql = tx.engine().sql(
-        r"/* drains::invalidate_replicas, sqlite */
-          UPDATE replicas
-             SET checksum = NULL,
-                 checksum_key = NULL,
-                 in_sync = FALSE,
-                 out_of_sync_since = COALESCE(out_of_sync_since, (SELECT now FROM clock))
-           WHERE fileserver_id = $1
-             AND repository_id IN (SELECT value FROM json_each($2))
-             AND state <> 'creating'",
-        r"/* drains::invalidate_replicas, postgres */
-          UPDATE replicas
-             SET checksum = NULL,
-                 checksum_key = NULL,
-                 in_sync = FALSE,
-                 out_of_sync_since = COALESCE(out_of_sync_since, (SELECT now FROM clock))
-           WHERE fileserver_id = $1
-             AND repository_id = ANY($2)
-             AND state <> 'creating'",
-    );
-    let marked = tx
-        .query(sql)
-        .bind(id)
-        .bind(page)
-        .execute()
-        .await
-        .sql_context("invalidating a fileserver's replicas")?;
+    repository_lock::lock_all(&mut tx, page).await?;
+    let sql = r"/* drains::invalidate_replicas */
+        UPDATE replicas
+           SET checksum = NULL,
+               checksum_key = NULL,
+               in_sync = FALSE,
+               out_of_sync_since = COALESCE(out_of_sync_since, (SELECT now FROM clock))
+         WHERE fileserver_id = $1
+           AND repository_id {IN $2}
+           AND state <> 'creating'";
+    let marked = tx.query(sql).bind(id).bind(page).execute().await?;
     tx.commit().await?;
     Ok(marked)
 }
@@ -563,106 +461,52 @@ pub async fn blockers(
     limit: i64,
 ) -> Result<Vec<DrainBlocker>> {
     let ignored = Strings(ignored_repairs.iter().map(|&name| name.to_owned()).collect());
-    let sql = db.engine().sql(
-        r"/* drains::blockers, sqlite */
-          SELECT (SELECT COALESCE(p.removed_name, p.name)
-                    FROM repositories p
-                   WHERE p.id = f.repository_id) AS repository,
-                 f.goal, f.state, f.deferral,
-                 CASE
-                   WHEN f.tries > 0 AND f.repaired_at IS NULL
-                   THEN COALESCE((SELECT h.message
-                                    FROM attempt_history h
-                                   WHERE h.finding_id = f.id AND h.outcome = 'failed'
-                                   ORDER BY h.id DESC
-                                   LIMIT 1),
-                                 '')
-                 END AS failure
-            FROM findings f
-           WHERE f.repair IS NOT NULL
-             AND f.repair NOT IN (SELECT value FROM json_each($3))
-             AND (f.state IN ('stuck', 'held')
-                  OR f.deferral IS NOT NULL
-                  OR f.tries > 0 AND f.repaired_at IS NULL)
-             AND f.repository_id IN (
-                   SELECT repository_id
-                     FROM (SELECT repository_id
-                             FROM replicas
-                            WHERE fileserver_id = $1
-                            ORDER BY repository_id
-                            LIMIT $4) a
-                    UNION
-                   SELECT repository_id
-                     FROM (SELECT repository_id
-                             FROM findings
-                            WHERE state = 'stuck'
-                            ORDER BY id
-                            LIMIT $4) b
-                    WHERE (SELECT TRUE
-                             FROM replicas r
-                            WHERE r.repository_id = b.repository_id AND r.fileserver_id = $1))
-           ORDER BY CASE
-                      WHEN f.state = 'stuck' THEN 0
-                      WHEN f.state = 'held' THEN 1
-                      WHEN f.tries > 0 THEN 2
-                      ELSE 3
-                    END,
-                    f.id
-           LIMIT $2",
-        r"/* drains::blockers, postgres */
-          SELECT (SELECT COALESCE(p.removed_name, p.name)
-                    FROM repositories p
-                   WHERE p.id = f.repository_id) AS repository,
-                 f.goal, f.state, f.deferral,
-                 CASE
-                   WHEN f.tries > 0 AND f.repaired_at IS NULL
-                   THEN COALESCE((SELECT h.message
-                                    FROM attempt_history h
-                                   WHERE h.finding_id = f.id AND h.outcome = 'failed'
-                                   ORDER BY h.id DESC
-                                   LIMIT 1),
-                                 '')
-                 END AS failure
-            FROM findings f
-           WHERE f.repair IS NOT NULL
-             AND f.repair <> ALL($3)
-             AND (f.state IN ('stuck', 'held')
-                  OR f.deferral IS NOT NULL
-                  OR f.tries > 0 AND f.repaired_at IS NULL)
-             AND f.repository_id = ANY(ARRAY(SELECT repository_id
-                                               FROM (SELECT repository_id
-                                                       FROM replicas
-                                                      WHERE fileserver_id = $1
-                                                      ORDER BY repository_id
-                                                      LIMIT $4) a
-                                              UNION
-                                             SELECT repository_id
-                                               FROM (SELECT repository_id
-                                                       FROM findings
-                                                      WHERE state = 'stuck'
-                                                      ORDER BY id
-                                                      LIMIT $4) b
-                                              WHERE (SELECT TRUE
-                                                       FROM replicas r
-                                                      WHERE r.repository_id = b.repository_id
-                                                        AND r.fileserver_id = $1)))
-           ORDER BY CASE
-                      WHEN f.state = 'stuck' THEN 0
-                      WHEN f.state = 'held' THEN 1
-                      WHEN f.tries > 0 THEN 2
-                      ELSE 3
-                    END,
-                    f.id
-           LIMIT $2",
-    );
-    db.read(sql)
-        .bind(id)
-        .bind(limit)
-        .bind(&ignored)
-        .bind(window)
-        .fetch_all()
-        .await
-        .sql_context("reading evacuation blockers")
+    let sql = r"/* drains::blockers */
+        SELECT (SELECT COALESCE(p.removed_name, p.name)
+                  FROM repositories p
+                 WHERE p.id = f.repository_id) AS repository,
+               f.goal, f.state, f.deferral,
+               CASE
+                 WHEN f.tries > 0 AND f.repaired_at IS NULL
+                 THEN COALESCE((SELECT h.message
+                                  FROM attempt_history h
+                                 WHERE h.finding_id = f.id AND h.outcome = 'failed'
+                                 ORDER BY h.id DESC
+                                 LIMIT 1),
+                               '')
+               END AS failure
+          FROM findings f
+         WHERE f.repair IS NOT NULL
+           AND f.repair {NOT IN $3}
+           AND (f.state IN ('stuck', 'held')
+                OR f.deferral IS NOT NULL
+                OR f.tries > 0 AND f.repaired_at IS NULL)
+           AND f.repository_id {IN (SELECT repository_id
+                                      FROM (SELECT repository_id
+                                              FROM replicas
+                                             WHERE fileserver_id = $1
+                                             ORDER BY repository_id
+                                             LIMIT $4) a
+                                     UNION
+                                    SELECT repository_id
+                                      FROM (SELECT repository_id
+                                              FROM findings
+                                             WHERE state = 'stuck'
+                                             ORDER BY id
+                                             LIMIT $4) b
+                                     WHERE (SELECT TRUE
+                                              FROM replicas r
+                                             WHERE r.repository_id = b.repository_id
+                                               AND r.fileserver_id = $1))}
+         ORDER BY CASE
+                    WHEN f.state = 'stuck' THEN 0
+                    WHEN f.state = 'held' THEN 1
+                    WHEN f.tries > 0 THEN 2
+                    ELSE 3
+                  END,
+                  f.id
+         LIMIT $2";
+    db.read(sql).bind(id).bind(limit).bind(&ignored).bind(window).fetch_all().await
 }
 
 /// Deletes replica rows of lost fileservers for one batch of repositories with IDs above `after`. A
@@ -682,8 +526,7 @@ pub async fn delete_lost_replicas(
                WHERE lost_at IS NOT NULL AND intent = 'evacuate'",
         )
         .scalars()
-        .await
-        .sql_context("listing lost fileservers")?;
+        .await?;
 
     // Query each fileserver separately: a single query scanned all replicas, even though usually no
     // fileserver is lost.
@@ -708,134 +551,67 @@ pub async fn delete_lost_replicas(
 /// loss few qualify for days. Locking them all on every pass would delay pushes and write a row per
 /// lock.
 async fn select_deletable(db: &Database, ids: &Ids) -> Result<Ids> {
-    let sql = db.engine().sql(
-        r"/* drains::select_deletable, sqlite */
-          SELECT p.id
-            FROM repositories p
-           WHERE p.id IN (SELECT value FROM json_each($1))
-             AND (p.removed_at IS NOT NULL
-                  OR p.replication_factor <= (
-                       SELECT count(*)
-                         FROM replicas o
-                         JOIN fileservers g ON g.id = o.fileserver_id
-                        WHERE o.repository_id = p.id
-                          AND o.state = 'live'
-                          AND o.in_sync
-                          AND o.verified_at IS NOT NULL
-                          AND g.counts_for_replication
-                          AND g.health = 'online'))",
-        r"/* drains::select_deletable, postgres */
-          SELECT p.id
-            FROM repositories p
-           WHERE p.id = ANY($1)
-             AND (p.removed_at IS NOT NULL
-                  OR p.replication_factor <= (
-                       SELECT count(*)
-                         FROM replicas o
-                         JOIN fileservers g ON g.id = o.fileserver_id
-                        WHERE o.repository_id = p.id
-                          AND o.state = 'live'
-                          AND o.in_sync
-                          AND o.verified_at IS NOT NULL
-                          AND g.counts_for_replication
-                          AND g.health = 'online'))",
-    );
-    db.read(sql)
-        .bind(ids)
-        .scalars()
-        .await
-        .sql_context("selecting lost replicas that already have replacements")
-        .map(Ids)
+    let sql = r"/* drains::select_deletable */
+        SELECT p.id
+          FROM repositories p
+         WHERE p.id {IN $1}
+           AND (p.removed_at IS NOT NULL
+                OR p.replication_factor <= (
+                     SELECT count(*)
+                       FROM replicas o
+                       JOIN fileservers g ON g.id = o.fileserver_id
+                      WHERE o.repository_id = p.id
+                        AND o.state = 'live'
+                        AND o.in_sync
+                        AND o.verified_at IS NOT NULL
+                        AND g.counts_for_replication
+                        AND g.health = 'online'))";
+    db.read(sql).bind(ids).scalars().await.map(Ids)
 }
 
 /// Rechecks the conditions of [`delete_lost_replicas`] under the repository locks and deletes.
 async fn try_delete(db: &Database, ids: &Ids) -> Result<u64> {
     let mut tx = Tx::begin(db).await?;
-    repositories::lock_all(&mut tx, ids).await?;
-    let sql = tx.engine().sql(
-        r"/* drains::delete_lost_replicas, sqlite */
-          DELETE FROM replicas
-           WHERE repository_id IN (SELECT value FROM json_each($1))
-             AND fileserver_id IN (SELECT id
-                                     FROM fileservers
-                                    WHERE lost_at IS NOT NULL
-                                      AND intent = 'evacuate'
-                                      AND health <> 'online')
-             AND (SELECT CASE
-                           WHEN p.removed_at IS NULL
-                           THEN NOT EXISTS (SELECT 1
-                                              FROM pushes u
-                                             WHERE u.repository_id = p.id AND u.state = 'open')
-                                AND p.replication_factor <= (
-                                      SELECT count(*)
-                                        FROM replicas o
-                                        JOIN fileservers g ON g.id = o.fileserver_id
-                                       WHERE o.repository_id = p.id
-                                         AND o.state = 'live'
-                                         AND o.in_sync
-                                         AND o.verified_at IS NOT NULL
-                                         AND g.counts_for_replication
-                                         AND g.health = 'online')
-                           ELSE NOT replicas.in_sync
-                                OR (SELECT count(*) = 0
-                                           OR count(*) >= p.replication_factor
-                                           OR count(CASE WHEN g.intent <> 'evacuate' THEN 1 END)
-                                              >= (SELECT count(*)
-                                                    FROM fileservers
-                                                   WHERE intent IN ('serve', 'quiesce'))
+    repository_lock::lock_all(&mut tx, ids).await?;
+    let sql = r"/* drains::delete_lost_replicas */
+        DELETE FROM replicas
+         WHERE repository_id {IN $1}
+           AND fileserver_id IN (SELECT id
+                                   FROM fileservers
+                                  WHERE lost_at IS NOT NULL
+                                    AND intent = 'evacuate'
+                                    AND health <> 'online')
+           AND (SELECT CASE
+                         WHEN p.removed_at IS NULL
+                         THEN NOT EXISTS (SELECT 1
+                                            FROM pushes u
+                                           WHERE u.repository_id = p.id AND u.state = 'open')
+                              AND p.replication_factor <= (
+                                    SELECT count(*)
                                       FROM replicas o
                                       JOIN fileservers g ON g.id = o.fileserver_id
                                      WHERE o.repository_id = p.id
+                                       AND o.state = 'live'
                                        AND o.in_sync
-                                       AND (g.lost_at IS NULL OR g.health = 'online'))
-                         END
-                    FROM repositories p
-                   WHERE p.id = replicas.repository_id)",
-        r"/* drains::delete_lost_replicas, postgres */
-          DELETE FROM replicas
-           WHERE repository_id = ANY($1)
-             AND fileserver_id IN (SELECT id
-                                     FROM fileservers
-                                    WHERE lost_at IS NOT NULL
-                                      AND intent = 'evacuate'
-                                      AND health <> 'online')
-             AND (SELECT CASE
-                           WHEN p.removed_at IS NULL
-                           THEN NOT EXISTS (SELECT 1
-                                              FROM pushes u
-                                             WHERE u.repository_id = p.id AND u.state = 'open')
-                                AND p.replication_factor <= (
-                                      SELECT count(*)
-                                        FROM replicas o
-                                        JOIN fileservers g ON g.id = o.fileserver_id
-                                       WHERE o.repository_id = p.id
-                                         AND o.state = 'live'
-                                         AND o.in_sync
-                                         AND o.verified_at IS NOT NULL
-                                         AND g.counts_for_replication
-                                         AND g.health = 'online')
-                           ELSE NOT replicas.in_sync
-                                OR (SELECT count(*) = 0
-                                           OR count(*) >= p.replication_factor
-                                           OR count(CASE WHEN g.intent <> 'evacuate' THEN 1 END)
-                                              >= (SELECT count(*)
-                                                    FROM fileservers
-                                                   WHERE intent IN ('serve', 'quiesce'))
-                                      FROM replicas o
-                                      JOIN fileservers g ON g.id = o.fileserver_id
-                                     WHERE o.repository_id = p.id
-                                       AND o.in_sync
-                                       AND (g.lost_at IS NULL OR g.health = 'online'))
-                         END
-                    FROM repositories p
-                   WHERE p.id = replicas.repository_id)",
-    );
-    let deleted = tx
-        .query(sql)
-        .bind(ids)
-        .execute()
-        .await
-        .sql_context("deleting replicas of lost fileservers")?;
+                                       AND o.verified_at IS NOT NULL
+                                       AND g.counts_for_replication
+                                       AND g.health = 'online')
+                         ELSE NOT replicas.in_sync
+                              OR (SELECT count(*) = 0
+                                         OR count(*) >= p.replication_factor
+                                         OR count(CASE WHEN g.intent <> 'evacuate' THEN 1 END)
+                                            >= (SELECT count(*)
+                                                  FROM fileservers
+                                                 WHERE intent IN ('serve', 'quiesce'))
+                                    FROM replicas o
+                                    JOIN fileservers g ON g.id = o.fileserver_id
+                                   WHERE o.repository_id = p.id
+                                     AND o.in_sync
+                                     AND (g.lost_at IS NULL OR g.health = 'online'))
+                       END
+                  FROM repositories p
+                 WHERE p.id = replicas.repository_id)";
+    let deleted = tx.query(sql).bind(ids).execute().await?;
 
     if deleted > 0 {
         tombstone_empty_repositories(&mut tx, ids).await?;
@@ -846,26 +622,13 @@ async fn try_delete(db: &Database, ids: &Ids) -> Result<u64> {
 
 /// Replaces removed repositories that have no replicas left with tombstones, as a purge does.
 async fn tombstone_empty_repositories(tx: &mut Tx, ids: &Ids) -> Result<()> {
-    let sql = tx.engine().sql(
-        r"/* drains::emptied, sqlite */
-          SELECT p.id
-            FROM repositories p
-           WHERE p.id IN (SELECT value FROM json_each($1))
-             AND p.removed_at IS NOT NULL
-             AND NOT EXISTS (SELECT 1 FROM replicas r WHERE r.repository_id = p.id)",
-        r"/* drains::emptied, postgres */
-          SELECT p.id
-            FROM repositories p
-           WHERE p.id = ANY($1)
-             AND p.removed_at IS NOT NULL
-             AND NOT EXISTS (SELECT 1 FROM replicas r WHERE r.repository_id = p.id)",
-    );
-    let emptied: Vec<RepositoryId> = tx
-        .query(sql)
-        .bind(ids)
-        .scalars()
-        .await
-        .sql_context("selecting removed repositories without replicas")?;
+    let sql = r"/* drains::emptied */
+        SELECT p.id
+          FROM repositories p
+         WHERE p.id {IN $1}
+           AND p.removed_at IS NOT NULL
+           AND NOT EXISTS (SELECT 1 FROM replicas r WHERE r.repository_id = p.id)";
+    let emptied: Vec<RepositoryId> = tx.query(sql).bind(ids).scalars().await?;
     for id in emptied {
         tombstone_if_empty(tx, id).await?;
     }

@@ -3,7 +3,7 @@
 use trued_model::id::FileserverId;
 use trued_model::{ByteSize, Timestamp};
 
-use crate::{Database, Result, SqlContext};
+use crate::{Database, Result};
 
 /// What a fileserver reported in one minute.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, sqlx_macros::FromRow)]
@@ -29,8 +29,7 @@ pub async fn record(db: &Database, id: FileserverId, report: FileserverMinute) -
     .bind(report.disk_free)
     .bind(report.load)
     .execute()
-    .await
-    .sql_context("recording a fileserver's history")?;
+    .await?;
     Ok(())
 }
 
@@ -51,5 +50,4 @@ pub async fn list(
     .bind(since)
     .fetch_all()
     .await
-    .sql_context("reading a fileserver's history")
 }

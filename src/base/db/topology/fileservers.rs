@@ -11,9 +11,10 @@ use trued_model::id::FileserverId;
 use trued_model::wire::AgentStatus;
 use trued_model::{Millis, Timestamp};
 
-use crate::engine::transaction::Tx;
+use crate::access::components;
+use crate::engine::transaction::{Transactional, Tx};
 use crate::engine::values::Ids;
-use crate::{Database, DatabaseError, Result, SqlContext, components};
+use crate::{Database, DatabaseError, Result, webhook_events};
 
 /// Returns all fileservers, ordered by name. A fleet is expected to have at most a few hundred.
 pub async fn all(db: &Database) -> Result<Vec<Fileserver>> {
@@ -34,7 +35,6 @@ pub async fn all(db: &Database) -> Result<Vec<Fileserver>> {
     )
     .fetch_all()
     .await
-    .sql_context("reading fileservers")
 }
 
 /// Returns the fileservers that are not retired, ordered by name. Only these are monitored and
@@ -47,36 +47,21 @@ pub async fn active(db: &Database) -> Result<Vec<Fileserver>> {
 
 /// Returns the fileservers with these IDs in no particular order, omitting unknown IDs.
 pub async fn by_ids(db: &Database, ids: &[FileserverId]) -> Result<Vec<Fileserver>> {
-    let sql = db.engine().sql(
-        r"/* fileservers::by_ids, sqlite */
-          SELECT f.id, f.name, f.rack_id,
-                 r.name AS rack, r.zone,
-                 f.url, f.intent, f.health, f.health_since, f.offline_ms,
-                 f.counts_for_replication, f.empty_since, f.compared_start_id, f.start_id,
-                 f.root_id, f.root, f.capacity, f.disk_used, f.disk_free, f.disk_state,
-                 f.self_test_error, f.load, f.processes, f.long_reads, f.weight,
-                 f.agent_version, f.git_version, f.inventory_generation, f.seen_at,
-                 c.public_key, c.next_public_key
-            FROM fileservers f
-            LEFT JOIN components c ON c.id = f.name AND c.revoked_at IS NULL
-            JOIN racks r ON r.id = f.rack_id
-           WHERE f.id IN (SELECT value FROM json_each($1))",
-        r"/* fileservers::by_ids, postgres */
-          SELECT f.id, f.name, f.rack_id,
-                 r.name AS rack, r.zone,
-                 f.url, f.intent, f.health, f.health_since, f.offline_ms,
-                 f.counts_for_replication, f.empty_since, f.compared_start_id, f.start_id,
-                 f.root_id, f.root, f.capacity, f.disk_used, f.disk_free, f.disk_state,
-                 f.self_test_error, f.load, f.processes, f.long_reads, f.weight,
-                 f.agent_version, f.git_version, f.inventory_generation, f.seen_at,
-                 c.public_key, c.next_public_key
-            FROM fileservers f
-            LEFT JOIN components c ON c.id = f.name AND c.revoked_at IS NULL
-            JOIN racks r ON r.id = f.rack_id
-           WHERE f.id = ANY($1)",
-    );
+    let sql = r"/* fileservers::by_ids */
+        SELECT f.id, f.name, f.rack_id,
+               r.name AS rack, r.zone,
+               f.url, f.intent, f.health, f.health_since, f.offline_ms,
+               f.counts_for_replication, f.empty_since, f.compared_start_id, f.start_id,
+               f.root_id, f.root, f.capacity, f.disk_used, f.disk_free, f.disk_state,
+               f.self_test_error, f.load, f.processes, f.long_reads, f.weight,
+               f.agent_version, f.git_version, f.inventory_generation, f.seen_at,
+               c.public_key, c.next_public_key
+          FROM fileservers f
+          LEFT JOIN components c ON c.id = f.name AND c.revoked_at IS NULL
+          JOIN racks r ON r.id = f.rack_id
+         WHERE f.id {IN $1}";
     let ids = Ids::of(ids);
-    db.read(sql).bind(&ids).fetch_all().await.sql_context("reading fileservers by ID")
+    db.read(sql).bind(&ids).fetch_all().await
 }
 
 /// Where a new fileserver is.
@@ -125,7 +110,7 @@ pub async fn add_at(
 /// # Errors
 /// See [`add_at`].
 pub async fn enroll(
-    db: &Database,
+    db: &dyn Transactional,
     name: &str,
     location: AgentLocation<'_>,
     component: &Component,
@@ -156,7 +141,6 @@ pub(crate) async fn insert(
     location: AgentLocation<'_>,
     component: &Component,
 ) -> Result<FileserverId> {
-    let context = "adding a fileserver";
     let AgentLocation { rack, zone, url } = location;
     components::insert(tx, component).await?;
     ensure_rack(tx, rack, zone).await?;
@@ -175,8 +159,7 @@ pub(crate) async fn insert(
     .bind(rack)
     .bind(url)
     .execute()
-    .await
-    .sql_context(context)?;
+    .await?;
 
     // `RETURNING` would yield no row for an existing fileserver that the upsert left unchanged.
     let (id, actual_rack): (FileserverId, String) = tx
@@ -189,8 +172,7 @@ pub(crate) async fn insert(
         )
         .bind(name)
         .fetch_one()
-        .await
-        .sql_context(context)?;
+        .await?;
     if actual_rack != rack {
         return Err(DatabaseError::Rejected(format!(
             "fileserver {name} is in rack {actual_rack}, not {rack}"
@@ -199,22 +181,16 @@ pub(crate) async fn insert(
     Ok(id)
 }
 
+pub(crate) const ADD_RACK: &str = r"/* fileservers::add_rack */
+    INSERT INTO racks (name, zone)
+    VALUES ($1, $2)
+        ON CONFLICT (name) DO UPDATE
+       SET zone = excluded.zone
+     WHERE racks.zone IS NULL AND excluded.zone IS NOT NULL";
+
 /// Adds a rack if it is new. A rack without a zone adopts `zone`.
 async fn ensure_rack(tx: &mut Tx, rack: &str, zone: Option<&str>) -> Result<()> {
-    let context = "adding a rack";
-    tx.query(
-        r"/* fileservers::add_rack */
-          INSERT INTO racks (name, zone)
-          VALUES ($1, $2)
-              ON CONFLICT (name) DO UPDATE
-             SET zone = excluded.zone
-           WHERE racks.zone IS NULL AND excluded.zone IS NOT NULL",
-    )
-    .bind(rack)
-    .bind(zone)
-    .execute()
-    .await
-    .sql_context(context)?;
+    tx.query(ADD_RACK).bind(rack).bind(zone).execute().await?;
 
     let Some(zone) = zone else { return Ok(()) };
     let actual: String = tx
@@ -226,12 +202,11 @@ async fn ensure_rack(tx: &mut Tx, rack: &str, zone: Option<&str>) -> Result<()> 
         )
         .bind(rack)
         .scalar()
-        .await
-        .sql_context(context)?;
+        .await?;
     if actual != zone {
         return Err(DatabaseError::Rejected(format!(
             "rack {rack} is in zone {actual}, not {zone}; rack names are unique across zones, so \
-             choose another, or move the rack with `trued fileserver set-zone`"
+             choose another, or move the rack with `trued fileserver set RACK --zone ZONE`"
         )));
     }
     Ok(())
@@ -241,7 +216,7 @@ async fn ensure_rack(tx: &mut Tx, rack: &str, zone: Option<&str>) -> Result<()> 
 ///
 /// # Errors
 /// Fails without a change if a rack does not exist.
-pub async fn set_zone(db: &Database, racks: &[String], zone: Option<&str>) -> Result<()> {
+pub async fn set_zone(db: &dyn Transactional, racks: &[String], zone: Option<&str>) -> Result<()> {
     // Concurrent requests lock the rows in the same order.
     let mut racks = racks.to_vec();
     racks.sort_unstable();
@@ -257,8 +232,7 @@ pub async fn set_zone(db: &Database, racks: &[String], zone: Option<&str>) -> Re
             .bind(rack.as_str())
             .bind(zone)
             .execute()
-            .await
-            .sql_context("changing a rack's zone")?;
+            .await?;
         if changed == 0 {
             return Err(DatabaseError::Rejected(format!("no rack is named {rack}")));
         }
@@ -271,8 +245,7 @@ pub async fn set_zone(db: &Database, racks: &[String], zone: Option<&str>) -> Re
            WHERE name = 'scan_at'",
     )
     .execute()
-    .await
-    .sql_context("ending the background scan's batch")?;
+    .await?;
     tx.commit().await
 }
 
@@ -288,8 +261,7 @@ pub async fn mark_countable(db: &Database, id: FileserverId) -> Result<()> {
     )
     .bind(id)
     .execute()
-    .await
-    .sql_context("marking a fileserver as counting towards replication")?;
+    .await?;
     Ok(())
 }
 
@@ -297,7 +269,7 @@ pub async fn mark_countable(db: &Database, id: FileserverId) -> Result<()> {
 ///
 /// # Errors
 /// Fails if the fileserver does not exist.
-pub async fn set_url(db: &Database, id: FileserverId, url: &str) -> Result<()> {
+pub async fn set_url(db: &dyn Transactional, id: FileserverId, url: &str) -> Result<()> {
     let mut tx = Tx::begin(db).await?;
     let changed = tx
         .query(
@@ -309,8 +281,7 @@ pub async fn set_url(db: &Database, id: FileserverId, url: &str) -> Result<()> {
         .bind(id)
         .bind(url)
         .execute()
-        .await
-        .sql_context("changing a fileserver's address")?;
+        .await?;
     ensure_found(id, changed)?;
     tx.commit().await
 }
@@ -319,7 +290,7 @@ pub async fn set_url(db: &Database, id: FileserverId, url: &str) -> Result<()> {
 ///
 /// # Errors
 /// Fails if the fileserver does not exist.
-pub async fn set_weight(db: &Database, id: FileserverId, weight: u32) -> Result<()> {
+pub async fn set_weight(db: &dyn Transactional, id: FileserverId, weight: u32) -> Result<()> {
     let mut tx = Tx::begin(db).await?;
     let changed = tx
         .query(
@@ -331,8 +302,7 @@ pub async fn set_weight(db: &Database, id: FileserverId, weight: u32) -> Result<
         .bind(id)
         .bind(i64::from(weight))
         .execute()
-        .await
-        .sql_context("changing a fileserver's weight")?;
+        .await?;
     ensure_found(id, changed)?;
     tx.commit().await
 }
@@ -341,9 +311,12 @@ pub async fn set_weight(db: &Database, id: FileserverId, weight: u32) -> Result<
 ///
 /// # Errors
 /// Fails if the fileserver does not exist or would retire while it has replicas.
-pub async fn set_intent(db: &Database, id: FileserverId, intent: Intent) -> Result<()> {
-    let context = "changing a fileserver's intent";
+pub async fn set_intent(db: &dyn Transactional, id: FileserverId, intent: Intent) -> Result<()> {
     let mut tx = Tx::begin(db).await?;
+    if intent == Intent::Retire {
+        // A script can retire the fileserver before a controller sees that it is empty.
+        webhook_events::fleet::add_drain_done(&mut tx, id).await?;
+    }
     let changed = tx
         .query(
             r"/* fileservers::set_intent */
@@ -367,8 +340,7 @@ pub async fn set_intent(db: &Database, id: FileserverId, intent: Intent) -> Resu
         .bind(id)
         .bind(intent)
         .execute()
-        .await
-        .sql_context(context)?;
+        .await?;
     ensure_found(id, changed)?;
 
     if intent == Intent::Retire {
@@ -383,8 +355,7 @@ pub async fn set_intent(db: &Database, id: FileserverId, intent: Intent) -> Resu
             )
             .bind(id)
             .scalar()
-            .await
-            .sql_context(context)?;
+            .await?;
         if found_replicas > 0 {
             return Err(DatabaseError::Rejected(
                 "the fileserver still has replicas; evacuate it before retiring it".to_owned(),
@@ -425,7 +396,7 @@ async fn forget_observations(tx: &mut Tx, id: FileserverId) -> Result<()> {
            WHERE fileserver_id = $1",
     ];
     for sql in statements {
-        tx.query(sql).bind(id).execute().await.sql_context("retiring a fileserver")?;
+        tx.query(sql).bind(id).execute().await?;
     }
     Ok(())
 }
@@ -491,8 +462,7 @@ pub async fn record_status(
     .bind(status.bytes_per_second)
     .bind(status.disk_state)
     .execute()
-    .await
-    .sql_context("recording a fileserver's status")?;
+    .await?;
     Ok(())
 }
 
@@ -520,54 +490,29 @@ pub async fn record_assessments(db: &Database, assessments: &[HealthAssessment])
         return Ok(0);
     }
 
-    let sql = db.engine().sql(
-        r"/* fileservers::record_assessments, sqlite */
-          UPDATE fileservers
-             SET health = v.health,
-                 health_since = v.health_since,
-                 offline_ms = v.offline_ms,
-                 empty_since = v.empty_since,
-                 counts_for_replication = v.counts_for_replication
-                                          AND fileservers.intent IN ('serve', 'quiesce')
-            FROM (SELECT value->>'id' AS id,
-                         value->>'health' AS health,
-                         value->>'health_since' AS health_since,
-                         value->>'offline_ms' AS offline_ms,
-                         value->>'counts_for_replication' AS counts_for_replication,
-                         value->>'empty_since' AS empty_since
-                    FROM json_each($1)) AS v
-           WHERE fileservers.id = v.id
-             AND fileservers.intent <> 'retire'
-             AND (fileservers.health <> v.health
-                  OR fileservers.health_since <> v.health_since
-                  OR fileservers.offline_ms <> v.offline_ms
-                  OR fileservers.counts_for_replication <> (
-                         v.counts_for_replication AND fileservers.intent IN ('serve', 'quiesce'))
-                  OR fileservers.empty_since IS DISTINCT FROM v.empty_since)",
-        r"/* fileservers::record_assessments, postgres */
-          UPDATE fileservers
-             SET health = v.health,
-                 health_since = v.health_since,
-                 offline_ms = v.offline_ms,
-                 empty_since = v.empty_since,
-                 counts_for_replication = v.counts_for_replication
-                                          AND fileservers.intent IN ('serve', 'quiesce')
-            FROM jsonb_to_recordset($1) AS v (id BIGINT,
-                                              health TEXT,
-                                              health_since BIGINT,
-                                              offline_ms BIGINT,
-                                              counts_for_replication BOOLEAN,
-                                              empty_since BIGINT)
-           WHERE fileservers.id = v.id
-             AND fileservers.intent <> 'retire'
-             AND (fileservers.health <> v.health
-                  OR fileservers.health_since <> v.health_since
-                  OR fileservers.offline_ms <> v.offline_ms
-                  OR fileservers.counts_for_replication <> (
-                         v.counts_for_replication AND fileservers.intent IN ('serve', 'quiesce'))
-                  OR fileservers.empty_since IS DISTINCT FROM v.empty_since)",
-    );
-    db.write(sql).bind(Json(assessments)).execute().await.sql_context("recording fileserver health")
+    let sql = r"/* fileservers::record_assessments */
+        UPDATE fileservers
+           SET health = v.health,
+               health_since = v.health_since,
+               offline_ms = v.offline_ms,
+               empty_since = v.empty_since,
+               counts_for_replication = v.counts_for_replication
+                                        AND fileservers.intent IN ('serve', 'quiesce')
+          FROM {ROWS $1 AS v (id BIGINT,
+                              health TEXT,
+                              health_since BIGINT,
+                              offline_ms BIGINT,
+                              counts_for_replication BOOLEAN,
+                              empty_since BIGINT)}
+         WHERE fileservers.id = v.id
+           AND fileservers.intent <> 'retire'
+           AND (fileservers.health <> v.health
+                OR fileservers.health_since <> v.health_since
+                OR fileservers.offline_ms <> v.offline_ms
+                OR fileservers.counts_for_replication <> (
+                       v.counts_for_replication AND fileservers.intent IN ('serve', 'quiesce'))
+                OR fileservers.empty_since IS DISTINCT FROM v.empty_since)";
+    db.write(sql).bind(Json(assessments)).execute().await
 }
 
 /// Records the agent's start ID and the inventory generation that was compared, and adopts the
@@ -579,7 +524,6 @@ pub async fn record_inventory_comparison(
     start_id: &str,
     generation: i64,
 ) -> Result<()> {
-    let context = "recording an inventory comparison";
     let mut tx = Tx::begin(db).await?;
     tx.query(
         r"/* fileservers::record_inventory_comparison */
@@ -594,8 +538,7 @@ pub async fn record_inventory_comparison(
     .bind(start_id)
     .bind(generation)
     .execute()
-    .await
-    .sql_context(context)?;
+    .await?;
 
     tx.query(
         r"/* fileservers::lower_drift_generations */
@@ -606,8 +549,7 @@ pub async fn record_inventory_comparison(
     .bind(id)
     .bind(generation)
     .execute()
-    .await
-    .sql_context(context)?;
+    .await?;
     tx.commit().await
 }
 
@@ -623,5 +565,4 @@ pub async fn replica_counts(db: &Database) -> Result<Vec<(FileserverId, i64)>> {
     )
     .fetch_all()
     .await
-    .sql_context("counting replicas by fileserver")
 }

@@ -4,7 +4,7 @@
 
 use trued_model::checksum::ChecksumKey;
 
-use crate::{Database, DatabaseError, Result, SqlContext};
+use crate::{Database, DatabaseError, Result};
 
 #[derive(Debug, Clone)]
 pub struct FleetIdentity {
@@ -32,8 +32,7 @@ pub async fn ensure(db: &Database, new: &FleetIdentity) -> Result<FleetIdentity>
     .bind(new.checksum_key.id)
     .bind(new.checksum_key.secret.to_vec())
     .execute()
-    .await
-    .sql_context("creating the fleet identity")?;
+    .await?;
 
     // Read the row back, because another process may have inserted it first.
     find(db)
@@ -50,8 +49,7 @@ pub async fn find(db: &Database) -> Result<Option<FleetIdentity>> {
                WHERE id = 1",
         )
         .fetch_optional()
-        .await
-        .sql_context("reading the fleet identity")?;
+        .await?;
     let Some((fleet_id, key_id, secret)) = row else { return Ok(None) };
     let secret = secret.try_into().map_err(|_| {
         DatabaseError::InvalidData("the checksum key is not 32 bytes long".to_owned())

@@ -6,7 +6,7 @@
 use trued_model::ByteSize;
 use trued_model::id::FileserverId;
 
-use crate::{Database, Result, SqlContext};
+use crate::{Database, Result};
 
 /// Data moving to and from one fileserver.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, sqlx_macros::FromRow)]
@@ -32,7 +32,6 @@ pub async fn all(db: &Database) -> Result<Vec<FileserverFlow>> {
     )
     .fetch_all()
     .await
-    .sql_context("summing in-flight bytes")
 }
 
 /// Returns only the `landed` bytes of each fileserver. Cheaper than [`all`].
@@ -57,5 +56,4 @@ pub async fn unreported_bytes(db: &Database) -> Result<Vec<(FileserverId, ByteSi
     )
     .fetch_all()
     .await
-    .sql_context("summing recently replicated bytes")
 }

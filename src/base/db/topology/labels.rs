@@ -2,12 +2,15 @@
 
 use std::collections::BTreeMap;
 
+use sqlx::error::ErrorKind;
+use trued_model::audit::AuditAction;
 use trued_model::labels::{LabelChange, Labels};
 
-use crate::audit::{AuditEvent, PendingAuditEntry};
+use crate::access::audit::AuditEvent;
 use crate::engine::transaction::{Tx, retry_conflicts};
 use crate::engine::values::Ids;
-use crate::{Database, DatabaseError, Engine, Result, SqlContext, fleet_settings, restrictions};
+use crate::policy::{fleet_settings, restrictions};
+use crate::{Database, DatabaseError, Result};
 
 /// The kind of object that carries labels.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,9 +47,9 @@ type LabelRow = (i64, String, String);
 
 /// Returns the labels of these objects by ID, omitting objects without labels.
 pub async fn of(db: &Database, owner: LabelOwner, ids: Vec<i64>) -> Result<BTreeMap<i64, Labels>> {
-    let sql = owner.select_sql(db.engine());
+    let sql = owner.select_sql();
     let ids = Ids(ids);
-    let rows = db.read(sql).bind(&ids).fetch_all().await.sql_context("reading labels")?;
+    let rows = db.read(sql).bind(&ids).fetch_all().await?;
     Ok(group_by_object(rows))
 }
 
@@ -67,9 +70,7 @@ pub async fn update(db: &Database, update: &LabelUpdate<'_>) -> Result<Vec<Relab
 }
 
 async fn try_update(db: &Database, update: &LabelUpdate<'_>) -> Result<Vec<Relabelled>> {
-    let context = "changing labels";
     let owner = update.owner;
-    let engine = db.engine();
     let ids = Ids(update.objects.keys().copied().collect());
     let mut tx = Tx::begin(db).await?;
 
@@ -77,28 +78,20 @@ async fn try_update(db: &Database, update: &LabelUpdate<'_>) -> Result<Vec<Relab
     // instead would delay pushes and heartbeats.
     fleet_settings::lock(&mut tx).await?;
 
-    let rows =
-        tx.query(owner.select_sql(engine)).bind(&ids).fetch_all().await.sql_context(context)?;
+    let rows = tx.query(owner.select_sql()).bind(&ids).fetch_all().await?;
     let changed = differences(update, group_by_object(rows))?;
 
     for key in &update.change.remove {
-        tx.query(owner.delete_sql(engine))
-            .bind(&ids)
-            .bind(key)
-            .execute()
-            .await
-            .sql_context(context)?;
+        tx.query(owner.delete_sql()).bind(&ids).bind(key).execute().await?;
     }
     for (key, value) in &update.change.set.0 {
-        let result =
-            tx.query(owner.upsert_sql(engine)).bind(&ids).bind(key).bind(value).execute().await;
-        if matches!(&result, Err(sqlx::Error::Database(error)) if error.is_foreign_key_violation())
-        {
+        let result = tx.query(owner.upsert_sql()).bind(&ids).bind(key).bind(value).execute().await;
+        if matches!(&result, Err(error) if error.kind() == Some(ErrorKind::ForeignKeyViolation)) {
             return Err(DatabaseError::Rejected(format!(
                 "cannot set label {key}: one of the selected objects no longer exists"
             )));
         }
-        result.sql_context(context)?;
+        result?;
     }
 
     if owner == LabelOwner::Repository {
@@ -114,7 +107,7 @@ async fn try_update(db: &Database, update: &LabelUpdate<'_>) -> Result<Vec<Relab
             reason: update.reason,
             detail: serde_json::json!({ "was": object.before, "is": object.after }),
         };
-        PendingAuditEntry::from(&event).insert(&mut tx).await?;
+        event.insert(&mut tx).await?;
     }
     tx.commit().await?;
     Ok(changed)
@@ -147,93 +140,70 @@ fn differences(
 }
 
 impl LabelOwner {
-    const fn audit_action(self) -> &'static str {
+    const fn audit_action(self) -> AuditAction {
         match self {
-            Self::Fileserver => "fileserver.label",
-            Self::Repository => "repo.label",
+            Self::Fileserver => AuditAction::FileserverLabel,
+            Self::Repository => AuditAction::RepoLabel,
         }
     }
 
     /// Reads the labels of the objects `$1`.
-    fn select_sql(self, engine: Engine) -> &'static str {
+    fn select_sql(self) -> &'static str {
         match self {
-            Self::Fileserver => engine.sql(
-                r"/* labels::of_fileservers, sqlite */
-                  SELECT fileserver_id, key, value
-                    FROM fileserver_labels
-                   WHERE fileserver_id IN (SELECT value FROM json_each($1))",
-                r"/* labels::of_fileservers, postgres */
-                  SELECT fileserver_id, key, value
-                    FROM fileserver_labels
-                   WHERE fileserver_id = ANY($1)",
-            ),
-            Self::Repository => engine.sql(
-                r"/* labels::of_repositories, sqlite */
-                  SELECT repository_id, key, value
-                    FROM repository_labels
-                   WHERE repository_id IN (SELECT value FROM json_each($1))",
-                r"/* labels::of_repositories, postgres */
-                  SELECT repository_id, key, value
-                    FROM repository_labels
-                   WHERE repository_id = ANY($1)",
-            ),
+            Self::Fileserver => {
+                r"/* labels::of_fileservers */
+                SELECT fileserver_id, key, value
+                  FROM fileserver_labels
+                 WHERE fileserver_id {IN $1}"
+            }
+            Self::Repository => {
+                r"/* labels::of_repositories */
+                SELECT repository_id, key, value
+                  FROM repository_labels
+                 WHERE repository_id {IN $1}"
+            }
         }
     }
 
     /// Removes the key `$2` from the objects `$1`.
-    fn delete_sql(self, engine: Engine) -> &'static str {
+    fn delete_sql(self) -> &'static str {
         match self {
-            Self::Fileserver => engine.sql(
-                r"/* labels::remove_from_fileservers, sqlite */
-                  DELETE FROM fileserver_labels
-                   WHERE fileserver_id IN (SELECT value FROM json_each($1)) AND key = $2",
-                r"/* labels::remove_from_fileservers, postgres */
-                  DELETE FROM fileserver_labels
-                   WHERE fileserver_id = ANY($1) AND key = $2",
-            ),
-            Self::Repository => engine.sql(
-                r"/* labels::remove_from_repositories, sqlite */
-                  DELETE FROM repository_labels
-                   WHERE repository_id IN (SELECT value FROM json_each($1)) AND key = $2",
-                r"/* labels::remove_from_repositories, postgres */
-                  DELETE FROM repository_labels
-                   WHERE repository_id = ANY($1) AND key = $2",
-            ),
+            Self::Fileserver => {
+                r"/* labels::remove_from_fileservers */
+                DELETE FROM fileserver_labels
+                 WHERE fileserver_id {IN $1} AND key = $2"
+            }
+            Self::Repository => {
+                r"/* labels::remove_from_repositories */
+                DELETE FROM repository_labels
+                 WHERE repository_id {IN $1} AND key = $2"
+            }
         }
     }
 
     /// Sets the key `$2` to `$3` on the objects `$1`.
-    fn upsert_sql(self, engine: Engine) -> &'static str {
-        // Without `WHERE true`, SQLite would parse `ON CONFLICT` as the start of a join condition.
+    fn upsert_sql(self) -> &'static str {
         match self {
-            Self::Fileserver => engine.sql(
-                r"/* labels::set_on_fileservers, sqlite */
-                  INSERT INTO fileserver_labels (fileserver_id, key, value)
-                  SELECT value, $2, $3
-                    FROM json_each($1)
-                   WHERE true
-                      ON CONFLICT (fileserver_id, key) DO UPDATE
-                     SET value = excluded.value",
-                r"/* labels::set_on_fileservers, postgres */
-                  INSERT INTO fileserver_labels (fileserver_id, key, value)
-                  SELECT unnest($1::bigint[]), $2, $3
-                      ON CONFLICT (fileserver_id, key) DO UPDATE
-                     SET value = excluded.value",
-            ),
-            Self::Repository => engine.sql(
-                r"/* labels::set_on_repositories, sqlite */
-                  INSERT INTO repository_labels (repository_id, key, value)
-                  SELECT value, $2, $3
-                    FROM json_each($1)
-                   WHERE true
-                      ON CONFLICT (repository_id, key) DO UPDATE
-                     SET value = excluded.value",
-                r"/* labels::set_on_repositories, postgres */
-                  INSERT INTO repository_labels (repository_id, key, value)
-                  SELECT unnest($1::bigint[]), $2, $3
-                      ON CONFLICT (repository_id, key) DO UPDATE
-                     SET value = excluded.value",
-            ),
+            Self::Fileserver => {
+                r"/* labels::set_on_fileservers */
+                INSERT INTO fileserver_labels (fileserver_id, key, value)
+                SELECT value, $2, $3
+                  FROM {sqlite: json_each($1)}
+                       {postgres: unnest($1::BIGINT[]) AS value}
+                 WHERE true
+                    ON CONFLICT (fileserver_id, key) DO UPDATE
+                   SET value = excluded.value"
+            }
+            Self::Repository => {
+                r"/* labels::set_on_repositories */
+                INSERT INTO repository_labels (repository_id, key, value)
+                SELECT value, $2, $3
+                  FROM {sqlite: json_each($1)}
+                       {postgres: unnest($1::BIGINT[]) AS value}
+                 WHERE true
+                    ON CONFLICT (repository_id, key) DO UPDATE
+                   SET value = excluded.value"
+            }
         }
     }
 }

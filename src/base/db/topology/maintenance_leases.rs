@@ -13,9 +13,10 @@ use std::time::Duration;
 use trued_model::id::FileserverId;
 use trued_model::{Millis, Timestamp};
 
+use super::drains;
 use crate::engine::transaction::Tx;
 use crate::engine::values::Ids;
-use crate::{Database, Result, SqlContext, drains};
+use crate::{Database, Result};
 
 /// A lease that has not expired.
 #[derive(Debug, Clone, PartialEq, Eq, sqlx_macros::FromRow)]
@@ -111,27 +112,20 @@ pub async fn renew(
         .bind(holder)
         .bind(Millis::from(ttl))
         .fetch_all()
-        .await
-        .sql_context("renewing maintenance leases")?;
+        .await?;
     let has_all = ids.iter().all(|id| renewed.iter().any(|(held, _)| held == id));
     Ok(renewed.first().filter(|_| has_all).map(|(_, until)| *until))
 }
 
 /// Releases leases before they expire: those of `holder`, or without one, anybody's.
 pub async fn release(db: &Database, ids: &[FileserverId], holder: Option<&str>) -> Result<u64> {
-    let sql = db.engine().sql(
-        r"/* maintenance_leases::release, sqlite */
-          DELETE FROM maintenance_leases
-           WHERE fileserver_id IN (SELECT value FROM json_each($1))
-             AND ($2 IS NULL OR holder = $2)",
-        r"/* maintenance_leases::release, postgres */
-          DELETE FROM maintenance_leases
-           WHERE fileserver_id = ANY($1)
-             AND (CAST($2 AS TEXT) IS NULL OR holder = $2)",
-    );
+    let sql = r"/* maintenance_leases::release */
+        DELETE FROM maintenance_leases
+         WHERE fileserver_id {IN $1}
+           AND (CAST($2 AS TEXT) IS NULL OR holder = $2)";
     let ids = Ids::of(ids);
     let delete = db.write(sql).bind(&ids).bind(holder);
-    delete.execute().await.sql_context("releasing maintenance leases")
+    delete.execute().await
 }
 
 /// Returns the leases that have not expired.
@@ -144,7 +138,6 @@ pub async fn active(db: &Database) -> Result<Vec<Lease>> {
     )
     .fetch_all()
     .await
-    .sql_context("reading maintenance leases")
 }
 
 /// The lists of a [`StopImpact`].
@@ -160,15 +153,13 @@ async fn other_leases(
     requested: &[FileserverId],
     holder: Option<&str>,
 ) -> Result<OtherLeases> {
-    let context = "reading maintenance leases";
     tx.query(
         r"/* maintenance_leases::expire */
           DELETE FROM maintenance_leases
            WHERE until <= (SELECT now FROM clock)",
     )
     .execute()
-    .await
-    .sql_context(context)?;
+    .await?;
     let all: Vec<(FileserverId, Option<String>)> = tx
         .query(
             r"/* maintenance_leases::all */
@@ -177,8 +168,7 @@ async fn other_leases(
                ORDER BY fileserver_id",
         )
         .fetch_all()
-        .await
-        .sql_context(context)?;
+        .await?;
     let mut others = OtherLeases::default();
     for (id, held_by) in all {
         if !requested.contains(&id) {
@@ -201,58 +191,29 @@ struct Affected {
 
 /// Counts the repositories on `requested`, and their quorums without the `stopped` fileservers.
 async fn count_affected(tx: &mut Tx, requested: &Ids, stopped: &Ids) -> Result<Affected> {
-    let sql = tx.engine().sql(
-        r"/* maintenance_leases::count_affected, sqlite */
-          SELECT count(*) AS repositories,
-                 COALESCE(sum(CASE WHEN healthy < quorum THEN 1 ELSE 0 END), 0) AS below_quorum,
-                 COALESCE(sum(CASE WHEN healthy = quorum THEN 1 ELSE 0 END), 0) AS at_quorum,
-                 min(CASE WHEN healthy < quorum THEN name END) AS example
-            FROM (SELECT p.name,
-                         p.voter_count / 2 + 1 AS quorum,
-                         (SELECT count(*)
-                            FROM replicas o
-                            JOIN fileservers g ON g.id = o.fileserver_id
-                           WHERE o.repository_id = p.id
-                             AND o.state IN ('live', 'leaving')
-                             AND o.in_sync
-                             AND g.health = 'online'
-                             AND g.empty_since IS NULL
-                             AND g.id NOT IN (SELECT value FROM json_each($2))) AS healthy
-                    FROM repositories p
-                   WHERE p.removed_at IS NULL
-                     AND p.id IN (SELECT repository_id
-                                    FROM replicas
-                                   WHERE fileserver_id IN (SELECT value FROM json_each($1))
-                                     AND state IN ('live', 'leaving'))) AS looked",
-        r"/* maintenance_leases::count_affected, postgres */
-          SELECT count(*) AS repositories,
-                 COALESCE(sum(CASE WHEN healthy < quorum THEN 1 ELSE 0 END), 0) AS below_quorum,
-                 COALESCE(sum(CASE WHEN healthy = quorum THEN 1 ELSE 0 END), 0) AS at_quorum,
-                 min(CASE WHEN healthy < quorum THEN name END) AS example
-            FROM (SELECT p.name,
-                         p.voter_count / 2 + 1 AS quorum,
-                         (SELECT count(*)
-                            FROM replicas o
-                            JOIN fileservers g ON g.id = o.fileserver_id
-                           WHERE o.repository_id = p.id
-                             AND o.state IN ('live', 'leaving')
-                             AND o.in_sync
-                             AND g.health = 'online'
-                             AND g.empty_since IS NULL
-                             AND g.id <> ALL($2)) AS healthy
-                    FROM repositories p
-                   WHERE p.removed_at IS NULL
-                     AND p.id IN (SELECT repository_id
-                                    FROM replicas
-                                   WHERE fileserver_id = ANY($1)
-                                     AND state IN ('live', 'leaving'))) AS looked",
-    );
-    tx.query(sql)
-        .bind(requested)
-        .bind(stopped)
-        .fetch_one()
-        .await
-        .sql_context("counting repositories that would fall below quorum")
+    let sql = r"/* maintenance_leases::count_affected */
+        SELECT count(*) AS repositories,
+               COALESCE(sum(CASE WHEN healthy < quorum THEN 1 ELSE 0 END), 0) AS below_quorum,
+               COALESCE(sum(CASE WHEN healthy = quorum THEN 1 ELSE 0 END), 0) AS at_quorum,
+               min(CASE WHEN healthy < quorum THEN name END) AS example
+          FROM (SELECT p.name,
+                       p.voter_count / 2 + 1 AS quorum,
+                       (SELECT count(*)
+                          FROM replicas o
+                          JOIN fileservers g ON g.id = o.fileserver_id
+                         WHERE o.repository_id = p.id
+                           AND o.state IN ('live', 'leaving')
+                           AND o.in_sync
+                           AND g.health = 'online'
+                           AND g.empty_since IS NULL
+                           AND g.id {NOT IN $2}) AS healthy
+                  FROM repositories p
+                 WHERE p.removed_at IS NULL
+                   AND p.id IN (SELECT repository_id
+                                  FROM replicas
+                                 WHERE fileserver_id {IN $1}
+                                   AND state IN ('live', 'leaving'))) AS looked";
+    tx.query(sql).bind(requested).bind(stopped).fetch_one().await
 }
 
 async fn reserve(
@@ -281,5 +242,4 @@ async fn reserve(
     .bind(requester.holder)
     .scalar()
     .await
-    .sql_context("granting a maintenance lease")
 }

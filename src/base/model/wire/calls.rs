@@ -353,7 +353,7 @@ impl Call for UploadImportPack {
 /// Writes the refs of an import and publishes the replica. It is idempotent.
 ///
 /// The timeout and retries apply to the empty replica of a new repository: the agent is busy while
-/// a concurrent first push creates the same one. An importer waits longer and does not retry.
+/// a concurrent first push creates the same one. Any other waits longer, without retries.
 #[derive(Debug)]
 pub struct FinishImport;
 
@@ -369,9 +369,8 @@ impl Call for FinishImport {
 
 /// Creates a replica from another repository's replica on the same fileserver. It is idempotent.
 ///
-/// It reads the source, so the agent refuses a grant that was delegated to a client. Every role
-/// that may import may also read. Fails with `NotFound` if the source is not here, and with
-/// `SourceFailed` if it cannot supply the objects.
+/// Every role that may import may also read the source. Fails with `NotFound` if the source is not
+/// here, and with `SourceFailed` if it cannot supply the objects.
 #[derive(Debug)]
 pub struct Fork;
 

@@ -5,7 +5,6 @@ use serde::{Deserialize, Serialize};
 use super::ReplicaIdentity;
 use crate::ByteSize;
 use crate::checksum::{Checksum, RefTarget};
-use crate::grant::SignedReceipt;
 
 /// The result of uploading an import pack. The pack stays in staging until the import finishes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,9 +26,7 @@ pub struct ImportRequest {
 /// The result of an import.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImportResponse {
-    /// The agent's signed receipt, for the API.
-    pub receipt: SignedReceipt,
     pub checksum: Checksum,
-    /// Whether an identical replica already existed.
-    pub existed: bool,
+    /// Bytes on disk.
+    pub bytes: ByteSize,
 }

@@ -63,12 +63,6 @@ pub struct AgentStatus {
     /// The limit on all replica transfers, `agent.bytes_per_second`. 0 means unlimited.
     #[serde(default)]
     pub bytes_per_second: i64,
-    /// The highest repair epoch seen for any repository.
-    #[serde(default)]
-    pub highest_repair_epoch: i64,
-    /// The highest push epoch seen for any repository.
-    #[serde(default)]
-    pub highest_push_epoch: i64,
     /// The highest repository ID ever stored, even if its replica has been deleted.
     #[serde(default)]
     pub highest_repository: RepositoryId,

@@ -10,8 +10,9 @@ use trued_api_types::{
     BranchRuleDefinition, BranchRuleDetails, BranchRuleList, BranchRuleQuery, ChangeResponse,
     RemoveBranchRuleRequest, RepositoryIdRange, SetBranchRuleRequest,
 };
-use trued_db::branch_rules;
-use trued_db::labels::{self, LabelOwner};
+use trued_db::policy::branch_rules;
+use trued_db::topology::labels::{self, LabelOwner};
+use trued_model::audit::AuditAction;
 use trued_model::branch_rules::{BranchRule, BranchRules};
 use trued_model::operator::Operator;
 
@@ -55,7 +56,8 @@ pub async fn set(
     let verb = if old.is_some() { "replaced" } else { "created" };
     let change = Change::new(&admin.db, &operator.name, reason.as_deref(), dry_run);
     let write = async {
-        let db = change.audited("branch-rule.set", &name, json!({ "rule": rule, "was": old }));
+        let db =
+            change.audited(AuditAction::BranchRuleSet, &name, json!({ "rule": rule, "was": old }));
         branch_rules::set(&db, &rule).await?;
         Ok(deliver(admin, format!("branch rule {name} {verb}")).await)
     };
@@ -76,7 +78,7 @@ pub async fn remove(
 
     let change = Change::new(&admin.db, &operator.name, reason.as_deref(), dry_run);
     let write = async {
-        let db = change.audited("branch-rule.remove", &name, json!({ "was": old }));
+        let db = change.audited(AuditAction::BranchRuleRemove, &name, json!({ "was": old }));
         if !branch_rules::remove(&db, &name).await? {
             return Ok(missing());
         }
@@ -95,7 +97,7 @@ async fn rules_to_change(admin: &Admin) -> Result<BranchRules, AdminError> {
         return Err(AdminError::unsafe_now(
             "the fileservers have newer branch rules than the database",
         )
-        .hint("restore them with `trued inventory import`"));
+        .hint("restore them with `trued inventory rebuild`"));
     }
     Ok(rules)
 }

@@ -9,19 +9,20 @@ use trued_api_types::{
     AddComponentRequest, ChangeResponse, FleetMembership, RevokeComponentRequest, RotateKeyRequest,
 };
 use trued_db::Database;
-use trued_db::components::{self, OldKey};
-use trued_model::checksum::ChecksumKey;
+use trued_db::access::components::{self, OldKey};
+use trued_db::topology::fleet;
+use trued_model::audit::AuditAction;
 use trued_model::grant::{Component, Role};
 use trued_model::operator::Operator;
 
 /// Lists the fleet's components with their public keys.
 pub async fn list(admin: &Admin) -> Result<FleetMembership, AdminError> {
-    fleet_membership(admin, None).await
+    fleet_membership(&admin.db, None).await
 }
 
 /// Adds a controller, worker or router.
 pub async fn add(
-    admin: &Admin,
+    db: &Database,
     operator: Operator,
     request: AddComponentRequest,
 ) -> Result<FleetMembership, AdminError> {
@@ -42,16 +43,16 @@ pub async fn add(
     };
     check_key(&component)?;
 
-    let change = Change::new(&admin.db, &operator.name, request.reason.as_deref(), request.dry_run);
-    let preview = async { Ok(components::check_enroll(&admin.db, &component).await?) };
+    let change = Change::new(db, &operator.name, request.reason.as_deref(), request.dry_run);
+    let preview = async { Ok(components::check_enroll(db, &component).await?) };
     let write = async {
         let detail = json!({ "role": component.role });
-        let db = change.audited("component.add", &component.id, detail);
+        let db = change.audited(AuditAction::ComponentAdd, &component.id, detail);
         components::enroll(&db, &component).await?;
         Ok(())
     };
     change.preview_or_apply(preview, write).await?;
-    fleet_membership(admin, None).await
+    fleet_membership(db, Some(component.role)).await
 }
 
 /// Revokes a component so that agents no longer trust it. Idempotent.
@@ -82,14 +83,15 @@ pub async fn revoke(
         )));
     }
     if !all.iter().any(|other| other.role == role && other.id != name) {
-        return Err(AdminError::refused(format!("{name} is the only {role} in the fleet"))
-            .hint(format!("join another first: `trued join-token create NAME --role {role}`")));
+        return Err(AdminError::refused(format!("{name} is the only {role} in the fleet")).hint(
+            format!("join another first: `trued token create NAME --kind join --role {role}`"),
+        ));
     }
 
     let change = Change::new(&admin.db, &operator.name, Some(reason), request.dry_run);
     let preview = format!("{role} {name} would be revoked");
     let write = async {
-        let db = change.audited("component.revoke", &name, json!({ "role": role }));
+        let db = change.audited(AuditAction::ComponentRevoke, &name, json!({ "role": role }));
         if !components::revoke(&db, &name).await? {
             return Ok(unchanged(format!("component {name} is already revoked")));
         }
@@ -101,30 +103,20 @@ pub async fn revoke(
 /// Registers a new key for a component of any role. Idempotent. The response has everything that
 /// the new credentials file needs.
 pub async fn rotate(
-    admin: &Admin,
+    db: &Database,
     operator: Operator,
     name: String,
     request: RotateKeyRequest,
 ) -> Result<FleetMembership, AdminError> {
-    rotate_in(&admin.db, &admin.fleet, &admin.checksum_key, &operator.name, &name, &request).await
-}
-
-/// Like [`rotate`], without a running controller. `actor` is recorded in the audit log.
-pub async fn rotate_in(
-    db: &Database,
-    fleet: &str,
-    checksum_key: &ChecksumKey,
-    actor: &str,
-    name: &str,
-    request: &RotateKeyRequest,
-) -> Result<FleetMembership, AdminError> {
+    let name = name.as_str();
     let reason = request.reason.as_deref().map(reason).transpose()?;
-    let RotateKeyRequest { public_key, revoke_old, .. } = *request;
+    let RotateKeyRequest { public_key, revoke_old, .. } = request;
     let all = components::list(db).await?;
     let Some(component) = all.iter().find(|component| component.id == name) else {
         if components::is_revoked(db, name).await? {
-            return Err(AdminError::refused(format!("component {name} is revoked"))
-                .hint("join under a new name, with a token from `trued join-token create`"));
+            return Err(AdminError::refused(format!("component {name} is revoked")).hint(
+                "join under a new name, with a token from `trued token create --kind join`",
+            ));
         }
         return Err(not_found(name, &all));
     };
@@ -136,20 +128,16 @@ pub async fn rotate_in(
         return Err(AdminError::refused(format!("the key belongs to component {}", other.id)));
     }
 
-    let change = Change::new(db, actor, reason, request.dry_run);
+    let change = Change::new(db, &operator.name, reason, request.dry_run);
     let write = async {
         let detail = json!({ "role": role, "public_key": public_key, "revoke_old": revoke_old });
-        let audited = change.audited("component.rotate", name, detail);
+        let audited = change.audited(AuditAction::ComponentRotate, name, detail);
         let old_key = if revoke_old { OldKey::Revoke } else { OldKey::Keep };
         components::rotate(&audited, name, public_key, old_key).await?;
-        Ok(components::list(db).await?)
+        Ok(())
     };
-    let components = change.unless_dry_run(write).await?.unwrap_or(all);
-    Ok(FleetMembership {
-        fleet: fleet.to_owned(),
-        components,
-        checksum_key: (role == Role::Agent).then(|| checksum_key.clone()),
-    })
+    change.unless_dry_run(write).await?;
+    fleet_membership(db, Some(role)).await
 }
 
 fn not_found(name: &str, all: &[Component]) -> AdminError {
@@ -158,14 +146,16 @@ fn not_found(name: &str, all: &[Component]) -> AdminError {
     AdminError::not_found(format!("component {name:?} not found")).hint(hint)
 }
 
-/// Returns the fleet information that a new component needs.
-pub async fn fleet_membership(
-    admin: &Admin,
-    checksum_key: Option<ChecksumKey>,
+/// Returns the fleet's ID and components. Only an agent as the `recipient` gets the checksum key.
+pub(crate) async fn fleet_membership(
+    db: &Database,
+    recipient: Option<Role>,
 ) -> Result<FleetMembership, AdminError> {
+    let identity = fleet::find(db).await?;
+    let identity = identity.ok_or_else(|| AdminError::failed("the database contains no fleet"))?;
     Ok(FleetMembership {
-        fleet: admin.fleet.clone(),
-        components: components::list(&admin.db).await?,
-        checksum_key,
+        fleet: identity.fleet_id,
+        components: components::list(db).await?,
+        checksum_key: (recipient == Some(Role::Agent)).then_some(identity.checksum_key),
     })
 }

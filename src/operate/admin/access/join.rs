@@ -1,154 +1,35 @@
-//! Join tokens, and the registration of the components that present them.
+//! Registers the components that present a join token.
 //!
 //! A token is `trued_join_` and, in URL-safe base64, a 32-byte secret followed by the public keys
 //! of the fleet's controllers. See `docs/decisions/0016-join-tokens.md`.
 
 use crate::access::components::fleet_membership;
-use crate::access::credentials::{self, MIN_LIFETIME, NewSecret};
-use crate::access::secret;
 use crate::change::Change;
 use crate::error::AdminError;
 use crate::state::Admin;
-use crate::validate::{check_key, check_name, duration_within, normalize_url};
-use base64::Engine as _;
-use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use crate::validate::{check_key, check_name, normalize_url};
 use serde_json::json;
-use std::time::Duration;
-use trued_api_types::{
-    ChangeResponse, CreateJoinTokenRequest, CreateJoinTokenResponse, FleetMembership, JoinRequest,
-    JoinTokenDetails, JoinTokenList, JoiningFileserver, PageQuery, RevokeTokenRequest,
-};
-use trued_db::credentials::{TokenKind, check_new};
-use trued_db::fileservers::AgentLocation;
-use trued_db::join_tokens::{self, JoinTokenRow, NewJoinToken};
-use trued_db::{Database, components, disk_replacement, fileservers};
+use trued_api_types::{FleetMembership, JoinRequest, JoiningFileserver};
+use trued_db::Database;
+use trued_db::access::components;
+use trued_db::access::tokens::{self, TokenRow};
+use trued_db::topology::fileservers::{self, AgentLocation};
+use trued_db::topology::joining;
+use trued_model::audit::AuditAction;
 use trued_model::grant::{Component, Role};
 use trued_model::key::PublicKey;
-use trued_model::operator::Operator;
+use trued_model::token::{JoinScope, SECRET_BYTES, TokenKind, digest};
 
-/// Prefix that makes a leaked token recognizable in a log or repository.
-const PREFIX: &str = "trued_join_";
-/// Length in bytes of a token's secret, and of each key that follows it.
-const FIELD_BYTES: usize = 32;
-/// Maximum lifetime of a join token: one year.
-const MAX_LIFETIME: Duration = Duration::from_hours(366 * 24);
+/// Length in bytes of each key in a token.
+const KEY_BYTES: usize = 32;
 /// Maximum length in bytes of an agent's URL.
 const MAX_URL_BYTES: usize = 300;
 
 /// Returns the controller keys that a token pins, or `None` if the token is malformed.
 pub fn pinned_keys(token: &str) -> Option<Vec<PublicKey>> {
-    let bytes = URL_SAFE_NO_PAD.decode(token.strip_prefix(PREFIX)?).ok()?;
-    let keys = bytes.get(FIELD_BYTES..).filter(|keys| !keys.is_empty())?;
-    keys.chunks(FIELD_BYTES).map(|key| PublicKey::try_from(key).ok()).collect()
-}
-
-fn encode(random: &[u8; FIELD_BYTES], controller_keys: &[PublicKey]) -> String {
-    let mut bytes = random.to_vec();
-    bytes.extend(controller_keys.iter().flat_map(|key| key.0));
-    format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(bytes))
-}
-
-/// Returns the current and next key of every controller.
-async fn controller_keys(db: &Database) -> Result<Vec<PublicKey>, AdminError> {
-    let mut controllers = components::list(db).await?;
-    controllers.retain(|component| component.role == Role::Controller);
-    if controllers.is_empty() {
-        return Err(AdminError::refused("the fleet has no controller").hint("run `trued init`"));
-    }
-    Ok(controllers.iter().flat_map(Component::keys).collect())
-}
-
-/// Creates a join token that pins the current and next key of every controller. The token is
-/// returned only once.
-pub async fn create_token(
-    db: &Database,
-    operator: Operator,
-    request: CreateJoinTokenRequest,
-) -> Result<CreateJoinTokenResponse, AdminError> {
-    let CreateJoinTokenRequest { role, max_uses, ttl_ms, .. } = request;
-    let name = &request.name;
-    check_name("a join token", name)?;
-    let invalid_limits = || {
-        AdminError::bad_request(
-            "a join token needs at least one use, and a lifetime between one second and one year",
-        )
-    };
-    if max_uses == 0 {
-        return Err(invalid_limits());
-    }
-    let ttl = duration_within(ttl_ms, MIN_LIFETIME..=MAX_LIFETIME).ok_or_else(invalid_limits)?;
-    let fileserver = request.fileserver.as_deref();
-    if fileserver.is_some() && (role != Role::Agent || max_uses != 1) {
-        return Err(AdminError::bad_request(
-            "a join token for a fileserver needs the role agent and exactly one use",
-        ));
-    }
-    let last_replicas = match fileserver {
-        Some(fileserver) => count_last_replicas(db, fileserver).await?,
-        None => 0,
-    };
-    let keys = controller_keys(db).await?;
-    check_new(db, TokenKind::Join, name).await?;
-
-    let change = Change::new(db, &operator.name, request.reason.as_deref(), request.dry_run);
-    let write = async {
-        let secret = NewSecret::generate(|random| encode(random, &keys))?;
-        let new = NewJoinToken {
-            name,
-            hash: &secret.hash,
-            role,
-            fileserver,
-            max_uses: max_uses.into(),
-            created_by: &operator.name,
-            ttl,
-        };
-        let detail = json!({
-            "role": role, "fileserver": fileserver, "max_uses": max_uses, "ttl_ms": ttl_ms,
-        });
-        let db = change.audited("join-token.create", name, detail);
-        let expires_at = join_tokens::create(&db, &new).await?;
-        Ok((secret.text, expires_at))
-    };
-    let (token, expires_at) = change.unless_dry_run(write).await?.unzip();
-    Ok(CreateJoinTokenResponse { name: name.clone(), max_uses, token, expires_at, last_replicas })
-}
-
-async fn count_last_replicas(db: &Database, name: &str) -> Result<i64, AdminError> {
-    let active = fileservers::active(db).await?;
-    if let Some(fileserver) = active.iter().find(|fileserver| fileserver.name == name) {
-        return Ok(disk_replacement::estimate_last_replicas(db, fileserver.id).await?);
-    }
-    Err(AdminError::not_found(format!("fileserver {name:?} does not exist or is retired"))
-        .hint("see `trued fileserver list`; for a new fileserver, use --role agent instead"))
-}
-
-/// Lists join tokens without their secrets.
-pub async fn list_tokens(admin: &Admin, query: PageQuery) -> Result<JoinTokenList, AdminError> {
-    let mut rows = join_tokens::page(&admin.db, &query.after, query.limit() + 1).await?;
-    let next = query.end_page(&mut rows, |row| &row.name);
-    let details = |row: JoinTokenRow| JoinTokenDetails {
-        name: row.name,
-        role: row.role,
-        fileserver: row.fileserver,
-        uses: row.uses,
-        max_uses: row.max_uses,
-        created_at: row.created_at,
-        created_by: row.created_by,
-        expires_at: row.expires_at,
-        revoked_at: row.revoked_at,
-    };
-    let join_tokens = rows.into_iter().map(details).collect();
-    Ok(JoinTokenList { now: admin.db.now().await?, join_tokens, next })
-}
-
-/// Revokes a join token. Components that have joined with it stay. Idempotent.
-pub async fn revoke_token(
-    admin: &Admin,
-    operator: Operator,
-    name: String,
-    request: RevokeTokenRequest,
-) -> Result<ChangeResponse, AdminError> {
-    credentials::revoke_token(&admin.db, &operator, TokenKind::Join, &name, &request).await
+    let bytes = TokenKind::Join.decode(token)?;
+    let keys = bytes.get(SECRET_BYTES..)?;
+    keys.chunks(KEY_BYTES).map(|key| PublicKey::try_from(key).ok()).collect()
 }
 
 /// Registers the component that has proven possession of `public_key`, and returns the rest of its
@@ -161,18 +42,19 @@ pub async fn join(
 ) -> Result<FleetMembership, AdminError> {
     let JoinRequest { token, name, role, fileserver, fleet } = request;
     // The client is not authenticated yet, so it gets no details of a failure.
-    let token = join_tokens::by_hash(&admin.db, &secret::digest(&token))
+    let token = tokens::by_hash::<JoinScope>(&admin.db, &digest(&token))
         .await
         .map_err(|_| AdminError::unavailable("the controller cannot reach its database"))?
         .ok_or_else(|| token_error("the join token is not known to this fleet", role))?;
     if token.revoked_at.is_some() {
         return Err(spent_error(&token, "was revoked", role));
     }
-    if token.role != role.as_str() {
-        let message = format!("join token {} is for role {}, not {role}", token.name, token.role);
+    if token.scope.role != role {
+        let message =
+            format!("join token {} is for role {}, not {role}", token.name, token.scope.role);
         return Err(token_error(&message, role));
     }
-    if let Some(expected) = token.fileserver.as_ref().filter(|expected| **expected != name) {
+    if let Some(expected) = token.scope.fileserver.as_ref().filter(|expected| **expected != name) {
         let message = format!("join token {} is only for fileserver {expected}", token.name);
         return Err(AdminError::refused(message).hint(format!("use --name {expected}")));
     }
@@ -183,13 +65,12 @@ pub async fn join(
 
     let component = Component { id: name.clone(), name, role, public_key, next_public_key: None };
     let registered = register(admin, &token, &component, fileserver.as_ref()).await;
-    let checksum_key = (role == Role::Agent).then(|| admin.checksum_key.clone());
-    let membership = fleet_membership(admin, checksum_key).await?;
+    let membership = fleet_membership(&admin.db, Some(role)).await?;
     // An earlier or concurrent request may have registered this same component.
     if !membership.components.contains(&component) {
         registered?;
     } else if registered.is_err()
-        && token.fileserver.is_none()
+        && token.scope.fileserver.is_none()
         && let Some(requested) = fileserver
     {
         check_same_location(&admin.db, &component.name, &requested).await?;
@@ -222,16 +103,16 @@ async fn check_same_location(
 /// fileserver. That keeps its rack and URL, whatever the request says.
 async fn register(
     admin: &Admin,
-    token: &JoinTokenRow,
+    token: &TokenRow<JoinScope>,
     component: &Component,
     fileserver: Option<&JoiningFileserver>,
 ) -> Result<(), AdminError> {
     let db = &admin.db;
     let Component { role, public_key, .. } = *component;
-    if token.expires_at <= db.now().await? {
+    if token.has_expired() {
         return Err(spent_error(token, "has expired", role));
     }
-    if token.uses >= token.max_uses {
+    if token.uses >= i64::from(token.scope.max_uses) {
         return Err(spent_error(token, "has no uses left", role));
     }
 
@@ -248,17 +129,17 @@ async fn register(
     }
 
     let change = Change::unconditional(db, &format!("join-token:{}", token.name), None);
-    if token.fileserver.is_some() {
+    if token.scope.fileserver.is_some() {
         ensure_stopped(admin, &component.name).await?;
         let detail = json!({ "role": role, "public_key": public_key, "revoke_old": true });
-        let db = change.audited("component.rotate", &component.id, detail);
-        join_tokens::replace_key(&db, &token.name, &component.id, public_key).await?;
+        let db = change.audited(AuditAction::ComponentRotate, &component.id, detail);
+        joining::replace_key(&db, &token.name, &component.id, public_key).await?;
         tracing::info!(component = component.id, token = token.name, "fileserver joined again");
         return Ok(());
     }
     let detail = json!({ "role": role, "public_key": public_key, "fileserver": fileserver });
-    let db = change.audited("component.join", &component.id, detail);
-    join_tokens::redeem(&db, &token.name, component, location).await?;
+    let db = change.audited(AuditAction::ComponentJoin, &component.id, detail);
+    joining::redeem(&db, &token.name, component, location).await?;
     tracing::info!(component = component.id, %role, token = token.name, "component joined");
     Ok(())
 }
@@ -293,18 +174,19 @@ fn check_location(fileserver: &JoiningFileserver) -> Result<AgentLocation<'_>, A
 }
 
 /// Returns the error for a token that was valid once. The hint creates another of its kind.
-fn spent_error(token: &JoinTokenRow, problem: &str, role: Role) -> AdminError {
+fn spent_error(token: &TokenRow<JoinScope>, problem: &str, role: Role) -> AdminError {
     let message = format!("join token {} {problem}", token.name);
-    let Some(fileserver) = &token.fileserver else { return token_error(&message, role) };
+    let Some(fileserver) = &token.scope.fileserver else { return token_error(&message, role) };
     AdminError::refused(message).hint(format!(
-        "create a token with `trued join-token create NAME --fileserver {fileserver}`"
+        "create a token with `trued token create NAME --kind join --fileserver {fileserver}`"
     ))
 }
 
 fn token_error(message: &str, role: Role) -> AdminError {
     let existing = if role == Role::Agent { ", or with --fileserver to keep a name" } else { "" };
-    AdminError::refused(message)
-        .hint(format!("create a token with `trued join-token create NAME --role {role}`{existing}"))
+    AdminError::refused(message).hint(format!(
+        "create a token with `trued token create NAME --kind join --role {role}`{existing}"
+    ))
 }
 
 #[cfg(test)]
@@ -313,9 +195,9 @@ mod tests {
 
     #[test]
     fn token_needs_a_secret_and_whole_keys() {
-        let token = |bytes: usize| format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(vec![7; bytes]));
+        let token = |bytes: usize| TokenKind::Join.encode(&vec![7; bytes]);
         assert_eq!(pinned_keys(&token(96)), Some(vec![PublicKey([7; 32]); 2]));
-        for malformed in [token(0), token(32), token(65), secret::generate().unwrap()] {
+        for malformed in [token(0), token(32), token(65), TokenKind::Api.encode(&[7; 32])] {
             assert_eq!(pinned_keys(&malformed), None, "{malformed}");
         }
     }

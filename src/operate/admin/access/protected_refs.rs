@@ -5,8 +5,8 @@
 
 use crate::error::{AdminError, check_role};
 use crate::state::Admin;
-use trued_db::branch_rules;
-use trued_db::labels::{self, LabelOwner, Relabelled};
+use trued_db::policy::branch_rules;
+use trued_db::topology::labels::{self, LabelOwner, Relabelled};
 use trued_model::branch_rules::{RepositoryRules, RuleVerdict};
 use trued_model::fleet::Repository;
 use trued_model::id::RepositoryId;

@@ -9,8 +9,9 @@ use serde_json::json;
 use trued_api_types::{
     AddSshKeyRequest, ChangeResponse, PageQuery, RemoveSshKeyRequest, SshKeyDetails, SshKeyList,
 };
-use trued_db::ssh_keys::{self, NewSshKey, SshKeyRow};
+use trued_db::access::ssh_keys::{self, NewSshKey, SshKeyRow};
 use trued_git::ssh_key;
+use trued_model::audit::AuditAction;
 use trued_model::operator::Operator;
 use trued_model::permissions::Permissions;
 
@@ -67,7 +68,7 @@ pub async fn add(
             ttl,
         };
         let detail = json!({ "user": user, "permissions": permissions, "ttl_ms": ttl_ms });
-        let db = change.audited("ssh-key.add", fingerprint, detail);
+        let db = change.audited(AuditAction::SshKeyAdd, fingerprint, detail);
         ssh_keys::add(&db, &new).await?;
         Ok(changed(format!("added SSH key {fingerprint} for user {user}")))
     };
@@ -90,7 +91,7 @@ pub async fn remove(
     let change = Change::new(&admin.db, &operator.name, Some(reason), request.dry_run);
     let preview = format!("SSH key {fingerprint} of user {user} would be removed");
     let write = async {
-        let db = change.audited("ssh-key.remove", fingerprint, json!({ "user": user }));
+        let db = change.audited(AuditAction::SshKeyRemove, fingerprint, json!({ "user": user }));
         if !ssh_keys::remove(&db, fingerprint).await? {
             return Ok(unchanged(format!("SSH key {fingerprint} is already removed")));
         }

@@ -9,7 +9,9 @@ use crate::state::Admin;
 use crate::validate::reason;
 use serde_json::json;
 use trued_api_types::{AdoptReplicaRequest, ChangeResponse};
-use trued_db::{pushes, repositories};
+use trued_db::serving::pushes;
+use trued_db::storage::repositories;
+use trued_model::audit::AuditAction;
 use trued_model::fleet::ReplicaState;
 use trued_model::goal::GoalEvent;
 use trued_model::operator::Operator;
@@ -47,7 +49,7 @@ pub async fn adopt(
     let write = async {
         let detail =
             json!({ "id": repository.id, "from": from.name, "version": repository.version });
-        let db = change.audited("repo.adopt", &repository.name, detail);
+        let db = change.audited(AuditAction::RepoAdopt, &repository.name, detail);
         pushes::request_adoption(&db, repository.id, from.id).await?;
         admin.trigger.raise(GoalEvent::Requested);
         let message = format!(

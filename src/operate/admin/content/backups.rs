@@ -6,8 +6,9 @@ use crate::lookup::find_repository;
 use crate::state::Admin;
 use serde_json::json;
 use trued_api_types::{BackupRequest, BackupStatus, ChangeResponse};
-use trued_db::backups::{self, BackupKind};
+use trued_db::storage::backups::{self, BackupKind};
 use trued_model::Timestamp;
+use trued_model::audit::AuditAction;
 use trued_model::fleet::Repository;
 use trued_model::goal::GoalEvent;
 use trued_model::id::RepositoryId;
@@ -35,7 +36,7 @@ pub async fn request(
     let preview = format!("a {noun} of {name} would be requested");
     let write = async {
         let detail = json!({ "id": id, "full": request.full });
-        let db = change.audited("repo.backup", &name, detail);
+        let db = change.audited(AuditAction::RepoBackup, &name, detail);
         let kind = if request.full { BackupKind::Full } else { BackupKind::Incremental };
         backups::request(&db, id, kind).await?;
         admin.trigger.raise(GoalEvent::Requested);

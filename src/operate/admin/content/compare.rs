@@ -4,7 +4,7 @@ use crate::error::AdminError;
 use crate::state::Admin;
 use futures::StreamExt as _;
 use trued_api_types::{CompareQuery, CompareResponse};
-use trued_db::repositories;
+use trued_db::storage::repositories;
 use trued_model::checksum::{Checksum, ChecksumBuilder, ChecksumKey, RefTarget};
 use trued_model::fleet::ObjectFormat;
 use trued_runtime::body::ByteStream;

@@ -1,10 +1,9 @@
 //! Operations that create and list forks, and what other operations say about them.
 
 use crate::change::{Change, changed, unchanged};
-use crate::content::BRANCH_PREFIX;
 use crate::content::repositories::summarize;
-use crate::content::storage_limits;
 use crate::content::strict_rules::{self, Proposed};
+use crate::content::{BRANCH_PREFIX, storage_limits};
 use crate::error::AdminError;
 use crate::lookup::{find_active_repository, find_repository};
 use crate::pagination::truncate_page;
@@ -14,12 +13,10 @@ use crate::validate::{
     MAX_REASON_BYTES, check_minimum_factor, check_new_repository_name, check_replication_factor,
 };
 use std::collections::BTreeSet;
-use trued_api_types::{
-    ChangeResponse, ForkParent, ForkRepositoryRequest, PageQuery, RepositoryList,
-};
-use trued_db::labels::{self, LabelOwner};
-use trued_db::repositories::Descendant;
-use trued_db::{fleet_settings, repositories};
+use trued_api_types::{ChangeResponse, ForkRepositoryRequest, PageQuery, RepositoryList};
+use trued_db::policy::fleet_settings;
+use trued_db::storage::repositories::{self, Descendant};
+use trued_db::topology::labels::{self, LabelOwner};
 use trued_model::fleet::Repository;
 use trued_model::humanize::{format_count, format_list, truncate};
 use trued_model::id::RepositoryId;
@@ -171,15 +168,6 @@ pub async fn page(
     let mut forks = repositories::by_ids(&admin.db, &ids).await?;
     forks.sort_by_key(|fork| fork.id);
     summarize(admin, forks, next).await
-}
-
-pub(super) async fn parent(
-    admin: &Admin,
-    fork: RepositoryId,
-) -> Result<Option<ForkParent>, AdminError> {
-    let Some(id) = repositories::parent_of(&admin.db, fork).await? else { return Ok(None) };
-    let name = repositories::summary(&admin.db, id).await?.map(|parent| parent.name);
-    Ok(Some(ForkParent { id, name }))
 }
 
 /// Returns a sentence to append to the message of a purge or a removal, or nothing if the

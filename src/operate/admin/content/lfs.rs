@@ -1,8 +1,7 @@
 //! Operations that add a Git LFS object to a repository, for imports and restores, and purge one.
 
 use crate::change::{Change, changed, unchanged};
-use crate::content::forks;
-use crate::content::storage_limits;
+use crate::content::{forks, storage_limits};
 use crate::error::AdminError;
 use crate::lookup::{find_active_repository, find_repository};
 use crate::state::Admin;
@@ -12,7 +11,8 @@ use serde_json::json;
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 use trued_api_types::{ChangeResponse, LfsOidList, LfsUploadQuery, PurgeLfsRequest};
-use trued_db::lfs;
+use trued_db::storage::lfs;
+use trued_model::audit::AuditAction;
 use trued_model::client::Client;
 use trued_model::goal::GoalEvent;
 use trued_model::humanize::format_count;
@@ -202,7 +202,7 @@ pub async fn purge(
     let write = async {
         let texts: Vec<_> = oids.iter().map(LfsOid::to_string).collect();
         let detail = json!({ "id": id, "oids": texts });
-        let db = change.audited("repo.purge-lfs", name, detail);
+        let db = change.audited(AuditAction::RepoPurgeLfs, name, detail);
         lfs::purge(&db, id, &texts).await?;
         admin.trigger.raise(GoalEvent::LfsChanged);
         // A router without the database serves what the store has, so do not wait for a worker.

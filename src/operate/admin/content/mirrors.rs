@@ -12,12 +12,14 @@ use trued_api_types::{
     AddMirrorRequest, AddMirrorResponse, ChangeResponse, MirrorDetails, MirrorList, PageQuery,
     RemoveMirrorRequest, SetMirrorRequest,
 };
-use trued_db::mirrors::{self, Mirror, MirrorSettings};
-use trued_db::repositories;
+use trued_db::storage::mirrors::{self, Mirror, MirrorSettings};
+use trued_db::storage::repositories;
 use trued_model::Millis;
+use trued_model::audit::AuditAction;
 use trued_model::goal::GoalEvent;
+use trued_model::humanize::format_duration;
 use trued_model::id::RepositoryId;
-use trued_model::mirror::{DEFAULT_REF_PATTERNS, MirrorCredentials, is_valid_pattern};
+use trued_model::mirror::{MirrorCredentials, RefPatterns, is_valid_pattern};
 use trued_model::operator::Operator;
 use trued_model::storage_limit::GrowthRefusal;
 use trued_upstream::UpstreamUrl;
@@ -46,7 +48,7 @@ pub(crate) fn details(mirror: Mirror) -> MirrorDetails {
     MirrorDetails {
         name: mirror.name,
         url: mirror.url,
-        refs: mirror.refs.split(' ').map(str::to_owned).collect(),
+        refs: mirror.refs.iter().map(str::to_owned).collect(),
         interval_ms: mirror.interval_ms,
         due_at: mirror.due_at,
         pulled_at: mirror.pulled_at,
@@ -73,7 +75,7 @@ pub async fn add(
     let name = &request.name;
     let url = parse_url(&request.url)?;
     check_repository_name(name)?;
-    let refs = join_patterns(&request.refs, DEFAULT_REF_PATTERNS)?;
+    let refs = check_patterns(&request.refs, RefPatterns::default())?;
     let interval = check_interval(request.interval_ms.unwrap_or(DEFAULT_INTERVAL.into()))?;
     let credentials = encode_credentials(&url, &request.credentials)?;
 
@@ -104,9 +106,12 @@ pub async fn add(
                 "{name} has refs that a pull would overwrite"
             )));
         }
-        let detail =
-            json!({ "url": url.as_str(), "refs": refs, "interval_ms": Millis::from(interval) });
-        let db = change.audited("mirror.add", name, detail);
+        let detail = json!({
+            "url": url.as_str(),
+            "refs": refs.as_str(),
+            "interval_ms": Millis::from(interval),
+        });
+        let db = change.audited(AuditAction::MirrorAdd, name, detail);
         let credentials = Some(credentials.as_str());
         let settings = MirrorSettings { url: url.as_str(), refs: &refs, interval, credentials };
         mirrors::set(&db, repository.id, settings).await?;
@@ -128,7 +133,7 @@ pub async fn set(
     let mirror = find(admin, &name).await?;
     let name = &mirror.name;
     let url = parse_url(&mirror.url)?;
-    let refs = join_patterns(&request.refs, &mirror.refs)?;
+    let refs = check_patterns(&request.refs, mirror.refs)?;
     let interval = check_interval(request.interval_ms.unwrap_or(mirror.interval_ms))?;
     let credentials = request.credentials.map(|new| encode_credentials(&url, &new)).transpose()?;
 
@@ -136,11 +141,11 @@ pub async fn set(
     let preview = format!("mirror {name} would be changed");
     let write = async {
         let detail = json!({
-            "refs": refs,
+            "refs": refs.as_str(),
             "interval_ms": Millis::from(interval),
             "new_credentials": credentials.is_some(),
         });
-        let db = change.audited("mirror.set", name, detail);
+        let db = change.audited(AuditAction::MirrorSet, name, detail);
         let credentials = credentials.as_deref();
         let settings = MirrorSettings { url: &mirror.url, refs: &refs, interval, credentials };
         mirrors::set(&db, mirror.repository_id, settings).await?;
@@ -171,7 +176,7 @@ pub async fn remove(
     let preview = format!("{name} would stop mirroring {url} and accept pushes");
     let write = async {
         let detail = json!({ "url": url });
-        let db = change.audited("mirror.remove", &name, detail);
+        let db = change.audited(AuditAction::MirrorRemove, &name, detail);
         mirrors::remove(&db, repository_id).await?;
         let message = format!("{name} no longer mirrors {url} and accepts pushes");
         Ok(changed(message))
@@ -185,21 +190,23 @@ fn parse_url(text: &str) -> Result<UpstreamUrl, AdminError> {
 
 fn check_interval(requested: Millis) -> Result<Duration, AdminError> {
     duration_within(requested, MIN_INTERVAL..=MAX_INTERVAL).ok_or_else(|| {
-        AdminError::bad_request("the interval must be between one second and 30 days")
+        let min = format_duration(MIN_INTERVAL);
+        let max = format_duration(MAX_INTERVAL);
+        AdminError::bad_request(format!("the interval must be between {min} and {max}"))
     })
 }
 
-/// Validates ref patterns and joins them with spaces. Returns `fallback` if there are none.
-fn join_patterns(patterns: &[String], fallback: &str) -> Result<String, AdminError> {
-    let joined = if patterns.is_empty() { fallback.to_owned() } else { patterns.join(" ") };
-    if joined.len() > MAX_PATTERN_BYTES {
+/// Validates ref patterns. Returns `fallback` if there are none.
+fn check_patterns(patterns: &[String], fallback: RefPatterns) -> Result<RefPatterns, AdminError> {
+    let refs = if patterns.is_empty() { fallback } else { RefPatterns::new(patterns) };
+    if refs.as_str().len() > MAX_PATTERN_BYTES {
         let message = format!("the ref patterns exceed {MAX_PATTERN_BYTES} bytes");
         return Err(AdminError::bad_request(message));
     }
     match patterns.iter().find(|pattern| !is_valid_pattern(pattern)) {
         Some(pattern) => Err(AdminError::bad_request(format!("invalid ref pattern {pattern:?}"))
             .hint("use a full ref name with at most one *, such as refs/heads/*")),
-        None => Ok(joined),
+        None => Ok(refs),
     }
 }
 

@@ -3,14 +3,15 @@
 use crate::change::{Change, changed, unchanged};
 use crate::content::forks;
 use crate::error::AdminError;
+use crate::loaded_goals::goals_with_step;
 use crate::lookup::find_repository;
-use crate::reconciliation::loaded_goals::goals_with_step;
 use crate::state::Admin;
 use crate::validate::reason;
 use serde_json::json;
 use trued_api_types::{ChangeResponse, PendingFileserver, PurgeProgress, PurgeUnreachableRequest};
-use trued_db::prunes::{self, Before, PendingPrune};
-use trued_db::{quarantine, repositories};
+use trued_db::storage::prunes::{self, Before, PendingPrune};
+use trued_db::storage::{quarantine, repositories};
+use trued_model::audit::AuditAction;
 use trued_model::goal::GoalEvent;
 use trued_model::humanize::{format_count, format_duration};
 use trued_model::id::RepositoryId;
@@ -56,7 +57,7 @@ pub async fn request(
     };
     let write = async {
         let detail = json!({ "id": id, "version": repository.version });
-        let db = change.audited("repo.purge-unreachable", name, detail);
+        let db = change.audited(AuditAction::RepoPurgeUnreachable, name, detail);
         prunes::request(&db, id, &goals).await?;
         admin.trigger.raise(GoalEvent::Requested);
         let message = format!("purge of the unreachable objects of {name} requested{forks}");

@@ -11,8 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use trued_api_types::{
     HistoryQuery, LoggedRefChange, PushDetails, PushList, PushLogQuery, RefChange,
 };
-use trued_db::pushes::{self, CommandFilter, FleetLogFilter, LogFilter, PushRecord};
-use trued_db::repositories;
+use trued_db::serving::pushes::{self, CommandFilter, FleetLogFilter, LogFilter, PushRecord};
+use trued_db::storage::repositories;
 use trued_model::Timestamp;
 use trued_model::checksum::RefTarget;
 use trued_model::id::RepositoryId;

@@ -11,6 +11,7 @@ use trued_api_types::{
     ChangeResponse, RefChange, RefChangeResult, SetHeadRequest, UpdateRefsRequest,
     UpdateRefsResponse,
 };
+use trued_model::audit::AuditAction;
 use trued_model::checksum::RefTarget;
 use trued_model::operator::Operator;
 use trued_model::refname;
@@ -48,7 +49,7 @@ pub async fn set_head(
         // Audit failures too: the update may have been committed despite the error.
         let error = result.as_ref().err().map(ToString::to_string);
         let detail = json!({ "id": repository.id, "branch": branch, "error": error });
-        change.record("repo.set-head", &repository.name, detail).await?;
+        change.record(AuditAction::RepoSetHead, &repository.name, detail).await?;
         result?;
         let message = format!("HEAD of {} points at {branch}", repository.name);
         Ok(changed(message))
@@ -84,7 +85,7 @@ pub async fn change(
     let detail =
         json!({ "id": repository.id, "asked": request.changes, "ended": done, "error": error });
     let change = Change::unconditional(&admin.db, &operator.name, request.reason.as_deref());
-    change.record("repo.references", &repository.name, detail).await?;
+    change.record(AuditAction::RepoReferences, &repository.name, detail).await?;
     Ok(UpdateRefsResponse { changes: result? })
 }
 

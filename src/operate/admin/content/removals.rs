@@ -2,9 +2,8 @@
 
 use crate::access::protected_refs;
 use crate::change::{Change, changed, unchanged};
-use crate::content::forks;
-use crate::content::storage_limits;
 use crate::content::strict_rules::{self, Proposed};
+use crate::content::{forks, storage_limits};
 use crate::error::{AdminError, check_role};
 use crate::lookup::{find_repository, removed_repository};
 use crate::state::Admin;
@@ -13,8 +12,10 @@ use serde_json::json;
 use trued_api_types::{
     ChangeResponse, RemoveRepositoryRequest, RenameRepositoryRequest, UndeleteRepositoryRequest,
 };
-use trued_db::{DatabaseError, repositories, route_leases};
+use trued_db::DatabaseError;
+use trued_db::storage::repositories::{self, RequestedRemoval};
 use trued_goals::session::Assumption;
+use trued_model::audit::AuditAction;
 use trued_model::fleet::Repository;
 use trued_model::humanize::format_count;
 use trued_model::id::RepositoryId;
@@ -37,7 +38,8 @@ pub async fn remove(
         )));
     }
     protected_refs::check_repository(admin, &operator, &repository).await?;
-    let replica_count = repositories::replicas_of(&admin.db, &[repository.id]).await?.len();
+    let removal = RequestedRemoval::prepare(&admin.db, repository.id, &repository.name).await?;
+    let replica_count = removal.replica_count;
     let forks = forks::notice(admin, repository.id).await?;
 
     let change = Change::new(&admin.db, &operator.name, Some(reason), request.dry_run);
@@ -49,11 +51,8 @@ pub async fn remove(
         format_count(replica_count, "replica")
     );
     let write = async {
-        let detail = json!({ "id": repository.id, "replicas": replica_count });
-        let db = change.audited("repo.remove", &repository.name, detail);
-        repositories::remove(&db, repository.id).await?;
+        removal.commit(&admin.db, &operator.name, reason).await?;
         admin.storage.deliver_removal_markers(repository.id).await;
-        route_leases::wait_for_outdated(&admin.db, repository.id).await;
         let message = format!(
             "repository {} ({}) is removed and its name is free; `trued repo undelete {}` restores \
              it until its {} {} deleted{forks}",
@@ -104,10 +103,9 @@ pub async fn undelete(
     };
     let write = async {
         let detail = json!({ "id": repository.id, "was": repository.name });
-        let db = change.audited("repo.undelete", new_name, detail);
+        let db = change.audited(AuditAction::RepoUndelete, new_name, detail);
         repositories::undelete(&db, repository.id, new_name).await.map_err(with_hint)?;
         admin.storage.deliver_removal_markers(repository.id).await;
-        route_leases::wait_for_outdated(&admin.db, repository.id).await;
         let message = format!(
             "repository {} is restored as {new_name}; its replicas will be verified{notice}",
             repository.id
@@ -167,9 +165,8 @@ pub async fn rename(
     };
     let write = async {
         let detail = json!({ "id": repository.id, "was": repository.name, "is": request.name });
-        let db = change.audited("repo.rename", &request.name, detail);
+        let db = change.audited(AuditAction::RepoRename, &request.name, detail);
         repositories::rename(&db, repository.id, &request.name).await?;
-        route_leases::wait_for_outdated(&admin.db, repository.id).await;
         Ok(changed(format!("{} renamed to {}{notice}", repository.name, request.name)))
     };
     change.preview_or_apply(preview, write).await

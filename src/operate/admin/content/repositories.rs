@@ -2,23 +2,25 @@
 
 use crate::change::{Change, changed, unchanged};
 use crate::error::AdminError;
+use crate::loaded_goals::goals_with_step;
 use crate::lookup::{fileservers_by_id, find_repository, removed_repository};
 use crate::pagination::truncate_page;
-use crate::reconciliation::loaded_goals::goals_with_step;
 use crate::state::Admin;
 use crate::validate::{check_minimum_factor, check_replication_factor};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::json;
 use std::collections::BTreeMap;
 use trued_api_types::{
-    ChangeResponse, DEFAULT_PAGE_SIZE, ExclusionReason, LaggingReplicaList, MAX_PAGE_SIZE,
-    PageQuery, QuarantinedReplicaDetails, ReplicaDetails, RepositoryDetails, RepositoryList,
-    RepositoryQuery, RepositorySummary, ScrubRequest, SetReplicationFactorRequest,
+    ChangeResponse, DEFAULT_PAGE_SIZE, ExclusionReason, ForkParent, LaggingReplicaList,
+    MAX_PAGE_SIZE, PageQuery, QuarantinedReplicaDetails, ReplicaDetails, RepositoryDetails,
+    RepositoryList, RepositoryQuery, RepositorySummary, ScrubRequest, SetReplicationFactorRequest,
 };
-use trued_db::labels::{self, LabelOwner};
-use trued_db::pushes::{self, PushBlockers};
+use trued_db::policy::fleet_settings;
 use trued_db::report::availability;
-use trued_db::{fleet_settings, quarantine, repositories, scrubs};
+use trued_db::serving::pushes::{self, PushBlockers};
+use trued_db::storage::{quarantine, repositories, scrubs};
+use trued_db::topology::labels::{self, LabelOwner};
+use trued_model::audit::AuditAction;
 use trued_model::fleet::{
     Availability, Fileserver, Health, Replica, ReplicaState, Repository, quorum,
 };
@@ -166,7 +168,7 @@ pub async fn details(
 
     let replicas = replica_details(admin, repository.id).await?;
     let mut labels = labels::of(&admin.db, LabelOwner::Repository, vec![repository.id.0]).await?;
-    let times = trued_db::use_times::of(&admin.db, repository.id).await?;
+    let times = trued_db::serving::use_times::of(&admin.db, repository.id).await?;
     Ok(RepositoryDetails {
         id: repository.id,
         availability: availability::of(&admin.db, &[repository.id]).await?.remove(&repository.id),
@@ -183,10 +185,10 @@ pub async fn details(
         last_read_at: times.and_then(|times| times.last_read_at),
         last_used_at: times.map(|times| times.last_used_at),
         removed_at: repository.removed_at,
-        mirror: trued_db::mirrors::by_id(&admin.db, repository.id)
+        mirror: trued_db::storage::mirrors::by_id(&admin.db, repository.id)
             .await?
             .map(crate::content::mirrors::details),
-        parent: crate::content::forks::parent(admin, repository.id).await?,
+        parent: fork_parent(admin, repository.id).await?,
         shared_bytes: replicas.iter().filter_map(|replica| replica.shared_bytes).max(),
         push_wait_reason: push_block_reason(&pushes::blockers(&admin.db, repository.id).await?),
         backup: crate::content::backups::status(admin, repository.id).await?,
@@ -289,7 +291,7 @@ pub async fn set_replication_factor(
     let write = async {
         let detail =
             json!({ "was": repository.replication_factor, "is": request.replication_factor });
-        let db = change.audited("repo.set-replicas", &repository.name, detail);
+        let db = change.audited(AuditAction::RepoSetReplicas, &repository.name, detail);
         let after =
             repositories::set_replication_factor(&db, repository.id, request.replication_factor)
                 .await?;
@@ -331,7 +333,7 @@ pub async fn scrub(
     let change = Change::new(&admin.db, &operator.name, request.reason.as_deref(), request.dry_run);
     let preview = format!("all replicas of {name} would be scrubbed");
     let write = async {
-        let db = change.audited("repo.scrub", &name, json!({ "id": id }));
+        let db = change.audited(AuditAction::RepoScrub, &name, json!({ "id": id }));
         let replicas = format_count(scrubs::request(&db, id, &goals).await?, "replica");
         admin.trigger.raise(GoalEvent::Requested);
         let message = format!(
@@ -366,4 +368,10 @@ async fn quarantined(
         bytes: row.bytes,
     });
     Ok(replicas.collect())
+}
+
+async fn fork_parent(admin: &Admin, fork: RepositoryId) -> Result<Option<ForkParent>, AdminError> {
+    let Some(id) = repositories::parent_of(&admin.db, fork).await? else { return Ok(None) };
+    let name = repositories::summary(&admin.db, id).await?.map(|parent| parent.name);
+    Ok(Some(ForkParent { id, name }))
 }

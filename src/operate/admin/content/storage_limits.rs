@@ -2,7 +2,7 @@
 
 use crate::error::AdminError;
 use crate::state::Admin;
-use trued_db::storage_limits;
+use trued_db::policy::storage_limits;
 use trued_model::id::RepositoryId;
 use trued_model::storage_limit::GrowthRefusal;
 

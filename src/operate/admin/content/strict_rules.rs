@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::error::AdminError;
+use crate::loaded_goals::fresh_definitions;
 use crate::lookup::fileservers_by_id;
-use crate::reconciliation::loaded_goals::fresh_definitions;
 use crate::state::Admin;
 use tokio::time::{Instant, timeout_at};
-use trued_db::repositories;
+use trued_db::storage::repositories;
 use trued_goals::Goal;
 use trued_goals::session::{Assumption, ForbiddenPlacements, GoalError};
 use trued_model::ByteSize;

@@ -1,13 +1,14 @@
 //! Validates the effect of a new exception.
 
 use crate::error::{AdminError, did_you_mean};
+use crate::loaded_goals::{find_goal_status, sync_files};
 use crate::lookup::{find_fileserver, find_repository};
-use crate::monitoring::health_checks::{ALL, muted};
-use crate::reconciliation::loaded_goals::{find_goal_status, sync_files};
 use crate::state::Admin;
 use crate::validate::positive_duration;
 use std::time::Duration;
-use trued_db::{exceptions, goals};
+use trued_api_types::{HealthCode, mutes};
+use trued_db::policy::exceptions;
+use trued_db::reconcile::goals;
 use trued_goals::diagnostic::nearest;
 use trued_model::client::Client;
 use trued_model::debug_rule::{DebugAction, DebugRuleDefinition};
@@ -29,16 +30,7 @@ pub(super) async fn validate(admin: &Admin, effect: Effect) -> Result<Effect, Ad
             }
             Ok(Effect::Pause { goal })
         }
-        Effect::Mute { code } => {
-            let code = resolve_code(admin, &code).await?;
-            if muted::UNMUTABLE_CODES.contains(&code.as_str()) {
-                return Err(AdminError::unsafe_now(format!(
-                    "{code} cannot be muted: it means that data is at risk"
-                ))
-                .hint(format!("see docs/runbook/{code}.md")));
-            }
-            Ok(Effect::Mute { code })
-        }
+        Effect::Mute { code } => Ok(Effect::Mute { code: resolve_code(admin, &code).await? }),
         Effect::Quota { percent, .. } if percent > 100 => {
             Err(AdminError::bad_request(format!("a quota is 0 to 100%, not {percent}%")))
         }
@@ -69,19 +61,25 @@ async fn check_limit(admin: &Admin, name: &str, value: &str) -> Result<(), Admin
         }
         Err(error @ LimitError::Unknown { .. }) => {
             let hint = did_you_mean(name, limits.all().iter().map(|limit| limit.name.as_str()))
-                .unwrap_or_else(|| "`trued repair show NAME` lists a repair's limits".to_owned());
+                .unwrap_or_else(|| {
+                    "`trued policy repairs NAME` lists a repair's limits".to_owned()
+                });
             Err(AdminError::not_found(error.to_string()).hint(hint))
         }
     }
 }
 
-/// Resolves a health code or goal warning, ignoring the case of the code.
+/// Resolves a health code or goal warning that may be muted, ignoring the case of the code.
 async fn resolve_code(admin: &Admin, name: &str) -> Result<String, AdminError> {
-    if let Some(code) = ALL.iter().find(|code| code.eq_ignore_ascii_case(name)) {
-        return Ok((*code).to_owned());
+    if let Some(code) = HealthCode::parse_ignoring_case(name) {
+        if !code.properties().can_be_muted {
+            let message = format!("{code} cannot be muted: it means that data is at risk");
+            return Err(AdminError::unsafe_now(message).hint(format!("see docs/runbook/{code}.md")));
+        }
+        return Ok(code.to_string());
     }
-    if let Some(goal) = muted::goal(name) {
-        return Ok(muted::goal_mute_name(&find_goal_status(admin, goal).await?.goal));
+    if let Some(goal) = mutes::goal(name) {
+        return Ok(mutes::goal_mute_name(&find_goal_status(admin, goal).await?.goal));
     }
 
     let problem = AdminError::not_found(format!("unknown health code {name:?}"));
@@ -90,13 +88,14 @@ async fn resolve_code(admin: &Admin, name: &str) -> Result<String, AdminError> {
         return Err(problem.hint(format!("specify the unmet goal: {}", mute_command("NAME"))));
     }
 
+    let codes: Vec<_> = HealthCode::ALL.iter().map(|code| code.as_str()).collect();
     let states = goals::states(&admin.db).await?;
     let names = || states.iter().map(|status| status.goal.as_str());
     let exact = names().find(|known| *known == goal);
     // An exact goal name takes precedence over a code that it resembles.
     if exact.is_none()
         && goal == name
-        && let Some(suggestion) = did_you_mean(&name.to_uppercase(), ALL.iter().copied())
+        && let Some(suggestion) = did_you_mean(&name.to_uppercase(), codes.iter().copied())
     {
         return Err(problem.hint(suggestion));
     }
@@ -106,21 +105,21 @@ async fn resolve_code(admin: &Admin, name: &str) -> Result<String, AdminError> {
             format!("for the warning that goal {closest} is unmet, use {}", mute_command(closest))
         }
         None => {
-            format!("health codes: {}; for an unmet goal: {}:NAME", ALL.join(", "), muted::UNMET)
+            format!("health codes: {}; for an unmet goal: {}:NAME", codes.join(", "), mutes::UNMET)
         }
     }))
 }
 
 /// Extracts the goal name from `GOAL_UNMET=NAME` or a bare name.
 fn strip_unmet_prefix(name: &str) -> &str {
-    let (start, rest) = name.split_at_checked(muted::UNMET.len()).unwrap_or_default();
-    let rest = if start.eq_ignore_ascii_case(muted::UNMET) { rest } else { name };
+    let (start, rest) = name.split_at_checked(mutes::UNMET.len()).unwrap_or_default();
+    let rest = if start.eq_ignore_ascii_case(mutes::UNMET) { rest } else { name };
     rest.trim_start_matches(|c: char| !c.is_alphanumeric())
 }
 
 /// Formats the command that mutes a goal's unmet warning.
 pub(super) fn mute_command(goal: &str) -> String {
-    format!("`trued exception mute {} --for 2h --reason TEXT`", muted::goal_mute_name(goal))
+    format!("`trued exception mute {} --for 2h --reason TEXT`", mutes::goal_mute_name(goal))
 }
 
 /// Returns the account that agents charge for `name`.

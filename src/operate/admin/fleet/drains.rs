@@ -7,8 +7,8 @@ pub(crate) mod progress;
 
 use crate::change::{Change, changed, unchanged};
 use crate::error::AdminError;
+use crate::forecasts::{self, Outlook};
 use crate::lookup::find_fileserver;
-use crate::monitoring::forecasts::{self, Outlook};
 use crate::state::Admin;
 use blockers::{RepairObstacles, find_blockers, repair_obstacles, unreachable_blocker};
 use feasibility::{check_feasibility, load_fleet_view};
@@ -19,11 +19,11 @@ use trued_api_types::{
     ChangeRequest, ChangeResponse, DrainBlocker, DrainDetails, DrainList, DrainQuery,
     EvacuateRequest,
 };
-use trued_db::disk_replacement;
-use trued_db::drains::{self, Drain, Evacuation, ReplicaUsage};
+use trued_db::topology::disk_replacement;
+use trued_db::topology::drains::{self, Drain, Evacuation, ReplicaUsage};
 use trued_model::Timestamp;
+use trued_model::audit::AuditAction;
 use trued_model::fleet::{Fileserver, Health, Intent};
-use trued_model::forecast::Forecast;
 use trued_model::goal::GoalEvent;
 use trued_model::humanize::{format_count, format_size};
 use trued_model::id::FileserverId;
@@ -87,7 +87,7 @@ pub async fn evacuate(
         let detail = json!({ "was": fileserver.intent, "is": Intent::Evacuate });
         (fileserver.name.as_str(), detail)
     });
-    let db = change.audited_each("fileserver.evacuate", entries);
+    let db = change.audited_each(AuditAction::FileserverEvacuate, entries);
 
     // A dry run makes the same check in a transaction that writes nothing.
     let evacuation = Evacuation { fileservers: &ids, lost: false, dry_run: request.dry_run };
@@ -151,8 +151,7 @@ async fn drain_details(
     now: Timestamp,
 ) -> Result<DrainDetails, AdminError> {
     let ReplicaUsage { replicas: left, bytes } = admin.snapshot.usage(&admin.db, drain.id).await?;
-    let samples = admin.drain_history.samples(&drain, now);
-    let estimate = progress(&drain, &samples, outlooks, now).forecast;
+    let estimate = progress(&drain, outlooks, now).seconds_left;
 
     let mut blockers = Vec::new();
     if drain.lost_at.is_none() {
@@ -175,7 +174,7 @@ async fn drain_details(
 
     let bottleneck =
         drain_goals().find_map(|outlook| outlook.throughput_limit.clone()).or(repairs.bottleneck);
-    let seconds_left = estimate.filter(|_| left > 0 && blockers.is_empty()).map(Forecast::seconds);
+    let seconds_left = estimate.filter(|_| left > 0 && blockers.is_empty());
     Ok(DrainDetails {
         bottleneck,
         done: drain.is_done(left),
@@ -222,7 +221,7 @@ pub async fn lost(
     };
     let write = async {
         let detail = json!({ "was": fileserver.intent });
-        let db = change.audited("fileserver.lost", &fileserver.name, detail);
+        let db = change.audited(AuditAction::FileserverLost, &fileserver.name, detail);
         // Skip the feasibility check: the fileserver is gone whether or not the others have space.
         let evacuation = Evacuation { fileservers: &[fileserver.id], lost: true, dry_run: false };
         let done: Result<(), InfeasibleEvacuation> =
@@ -280,7 +279,7 @@ pub async fn accept_empty(
         // Write the audit entry first: the change spans many transactions and may be interrupted
         // partway.
         let detail = json!({ "replicas": replica_count });
-        change.record("fileserver.accept-empty", &fileserver.name, detail).await?;
+        change.record(AuditAction::FileserverAcceptEmpty, &fileserver.name, detail).await?;
         let marked = drains::accept_empty(&admin.db, fileserver.id).await?;
         admin.trigger.raise(GoalEvent::ReplicaStale);
         let message = format!(

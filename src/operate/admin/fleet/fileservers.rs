@@ -18,11 +18,13 @@ use trued_api_types::{
     ROLL_QUIESCED_LABEL, SetIntentRequest, SetUrlRequest, SetWeightRequest, SetZoneRequest,
     replica_health,
 };
-use trued_db::fileservers::{self, AgentLocation};
-use trued_db::labels::{self, LabelOwner};
-use trued_db::maintenance_leases::{self, Lease};
+use trued_db::Database;
 use trued_db::report::replicas::{self, StoredReplica};
+use trued_db::topology::fileservers::{self, AgentLocation};
+use trued_db::topology::labels::{self, LabelOwner};
+use trued_db::topology::maintenance_leases::{self, Lease};
 use trued_goals::session::Assumption;
+use trued_model::audit::AuditAction;
 use trued_model::fleet::{Fileserver, Intent};
 use trued_model::grant::{Component, Role};
 use trued_model::humanize::format_count;
@@ -133,7 +135,7 @@ fn build_details(
 }
 
 pub async fn add(
-    admin: &Admin,
+    db: &Database,
     operator: Operator,
     request: AddFileserverRequest,
 ) -> Result<FleetMembership, AdminError> {
@@ -150,19 +152,19 @@ pub async fn add(
     };
     check_key(&component)?;
 
-    let change = Change::new(&admin.db, &operator.name, request.reason.as_deref(), request.dry_run);
+    let change = Change::new(db, &operator.name, request.reason.as_deref(), request.dry_run);
     let preview = async {
-        fileservers::check_enroll(&admin.db, &request.name, location, &component).await?;
+        fileservers::check_enroll(db, &request.name, location, &component).await?;
         Ok(())
     };
     let write = async {
         let detail = json!({ "rack": request.rack, "zone": request.zone, "url": url });
-        let db = change.audited("fileserver.add", &request.name, detail);
+        let db = change.audited(AuditAction::FileserverAdd, &request.name, detail);
         fileservers::enroll(&db, &request.name, location, &component).await?;
         Ok(())
     };
     change.preview_or_apply(preview, write).await?;
-    components::fleet_membership(admin, Some(admin.checksum_key.clone())).await
+    components::fleet_membership(db, Some(Role::Agent)).await
 }
 
 /// Changes the address of the fileserver's agent.
@@ -186,7 +188,7 @@ pub async fn set_url(
         format!("the agent URL of {name} would be set to {new_value} instead of {old_value}");
     let write = async {
         let detail = json!({ "was": old_value, "is": new_value });
-        let db = change.audited("fileserver.set", &name, detail);
+        let db = change.audited(AuditAction::FileserverSet, &name, detail);
         fileservers::set_url(&db, fileserver.id, new_value).await?;
         let message = format!("the agent URL of {name} is now {new_value} instead of {old_value}");
         Ok(changed(message))
@@ -217,7 +219,7 @@ pub async fn set_weight(
     let preview = format!("the weight of {name} would be {new_value} instead of {old_value}");
     let write = async {
         let detail = json!({ "was": old_value, "is": new_value });
-        let db = change.audited("fileserver.weight", &name, detail);
+        let db = change.audited(AuditAction::FileserverWeight, &name, detail);
         fileservers::set_weight(&db, id, new_value).await?;
         let message = format!("the weight of {name} is now {new_value} instead of {old_value}");
         Ok(changed(message))
@@ -271,7 +273,7 @@ pub async fn set_zone(
     let preview = format!("{count} would be in {place}; {effect}");
     let entries =
         old_zones.iter().map(|(rack, old)| (rack.as_str(), json!({ "was": old, "is": zone })));
-    let db = change.audited_each("fileserver.set-zone", entries);
+    let db = change.audited_each(AuditAction::FileserverSetZone, entries);
     let write = async {
         fileservers::set_zone(&db, &racks, zone).await?;
         Ok(changed(format!("{count} now in {place}; {effect}")))
@@ -325,7 +327,13 @@ pub async fn set_intent(
     let preview = format!("fileserver {name} would change from {old_value} to {new_value}");
     let write = async {
         let detail = json!({ "was": old_value, "is": new_value });
-        let db = change.audited(&format!("fileserver.{new_value}"), &name, detail);
+        let action = match new_value {
+            Intent::Serve => AuditAction::FileserverServe,
+            Intent::Quiesce => AuditAction::FileserverQuiesce,
+            Intent::Evacuate => AuditAction::FileserverEvacuate,
+            Intent::Retire => AuditAction::FileserverRetire,
+        };
+        let db = change.audited(action, &name, detail);
         fileservers::set_intent(&db, fileserver.id, new_value).await?;
         Ok(changed(format!("fileserver {name} changed from {old_value} to {new_value}")))
     };

@@ -1,4 +1,4 @@
-//! Operations that check whether fileservers can be stopped safely. Approval takes a maintenance
+//! Operations that check whether fileservers can be stopped safely. Success takes a maintenance
 //! lease that later checks take into account.
 
 use crate::change::{Change, changed, unchanged};
@@ -12,8 +12,9 @@ use trued_api_types::{
     ChangeResponse, MaintenanceLease, MaintenanceLeaseRequest, MaintenanceLeaseResponse,
     ReleaseLeaseRequest,
 };
-use trued_db::fileservers;
-use trued_db::maintenance_leases::{self, Requester};
+use trued_db::topology::fileservers;
+use trued_db::topology::maintenance_leases::{self, Requester};
+use trued_model::audit::AuditAction;
 use trued_model::fleet::{Health, Intent};
 use trued_model::humanize::truncate;
 use trued_model::operator::Operator;
@@ -67,7 +68,7 @@ pub async fn request(
         let subject = names.join(", ");
         let detail = json!({ "until": until, "repositories": outcome.repositories });
         let change = Change::unconditional(&admin.db, &operator.name, request.reason.as_deref());
-        change.record("fileserver.ok-to-stop", &subject, detail).await?;
+        change.record(AuditAction::FileserverOkToStop, &subject, detail).await?;
     }
 
     let all = fileservers::all(&admin.db).await?;
@@ -115,6 +116,6 @@ pub async fn release(
     }
 
     let change = Change::unconditional(&admin.db, &operator.name, request.reason.as_deref());
-    change.record("fileserver.release", &names, json!({})).await?;
+    change.record(AuditAction::FileserverRelease, &names, json!({})).await?;
     Ok(changed(format!("{names}: maintenance lease released")))
 }

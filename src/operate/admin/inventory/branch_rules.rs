@@ -1,12 +1,13 @@
 //! Restores the branch rules from the agents' copies.
 
-use super::rebuilder::ACTOR;
-use super::{InventoryContext, ScanTarget};
+use super::{ACTOR, InventoryContext, ScanTarget};
 use crate::AdminError;
 use serde::Serialize;
 use serde_json::json;
-use trued_db::audit::AuditEvent;
-use trued_db::{Database, branch_rules};
+use trued_db::Database;
+use trued_db::access::audit::AuditEvent;
+use trued_db::policy::branch_rules;
+use trued_model::audit::AuditAction;
 use trued_model::branch_rules::{BranchRule, BranchRules};
 use trued_model::id::RepositoryId;
 use trued_model::wire::route::Empty;
@@ -37,7 +38,7 @@ pub(super) async fn find_newest(
             let name = &endpoint.name;
             AdminError::unavailable(format!("cannot read the branch rules on {name}: {cause}")).hint(
                 "retry; if the file is damaged, delete branch-rules.json from that storage root, \
-                 and check `trued branch-rule list` after the import",
+                 and check `trued branch-rule list` after the rebuild",
             )
         })?;
         if rules.version > newest.version {
@@ -80,7 +81,7 @@ pub(super) async fn adopt(
     let Some(found) = rules_to_adopt(found, &stored) else { return Ok(None) };
     if !dry_run {
         let detail = json!({ "version": found.version, "rules": found.rules.len() });
-        let action = "branch-rule.restore";
+        let action = AuditAction::BranchRuleRestore;
         let event = AuditEvent { actor: ACTOR, action, subject: "fleet", reason: None, detail };
         branch_rules::adopt(&db.with_audit(&event), &found, highest).await?;
     }
@@ -116,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_before_the_import_drops_no_rule() {
+    fn a_change_before_the_rebuild_drops_no_rule() {
         let adopted = rules_to_adopt(rules(5, &["a"]), &rules(9, &["b"]));
         assert_eq!(adopted, Some(rules(10, &["a", "b"])));
         assert_eq!(rules_to_adopt(rules(5, &["a"]), &rules(9, &["a", "b"])), None);

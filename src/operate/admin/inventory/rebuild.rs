@@ -1,18 +1,22 @@
 //! Rolls a restored or empty database forward to the state of the replicas on disk.
 
-use super::branch_rules::{self, RestoredBranchRules};
-use super::rebuilder::{ACTOR, Rebuilder};
+use super::rebuilder::Rebuilder;
+use super::report::RebuildReport;
 use super::roll_forward::Unscanned;
-use super::{DiskCursor, InventoryContext, ScanTarget, next_repository};
+use super::{
+    ACTOR, DiskCursor, InventoryContext, ScanTarget, branch_rules, next_repository, scan_targets,
+};
 use crate::AdminError;
 use crate::validate::normalize_url;
 use futures::future::{join_all, try_join_all};
-use serde::Serialize;
 use serde_json::json;
 use std::collections::{BTreeSet, HashMap};
-use trued_db::audit::{self, AuditEvent};
-use trued_db::fleet::FleetIdentity;
-use trued_db::{components, fileservers, fleet, fleet_settings, rebuild};
+use trued_db::access::audit::{self, AuditEvent};
+use trued_db::access::components;
+use trued_db::rebuild;
+use trued_db::topology::fileservers;
+use trued_db::topology::fleet::{self, FleetIdentity};
+use trued_model::audit::AuditAction;
 use trued_model::checksum::ChecksumKey;
 use trued_model::grant::{Component, Credentials, Endpoint, Role};
 use trued_model::id::RepositoryId;
@@ -24,9 +28,6 @@ use trued_model::wire::{calls, scope};
 const BATCH_SIZE: usize = 200;
 /// Batches between progress reports.
 const PROGRESS_INTERVAL: u64 = 250;
-/// Maximum number of conflicts in the report.
-pub const MAX_LISTED_CONFLICTS: usize = 10_000;
-
 #[derive(Debug)]
 pub struct RebuildOptions<'a> {
     /// Fileservers as `NAME`, to scan only the named ones, or as `NAME=[ZONE/]RACK@URL`, to
@@ -43,53 +44,6 @@ pub struct RebuildOptions<'a> {
     pub dry_run: bool,
     /// Called regularly with the last repository that is done.
     pub on_progress: fn(RepositoryId),
-}
-
-/// The changes that were made, or would be in a dry run.
-#[derive(Debug, Default, Serialize)]
-pub struct RebuildReport {
-    pub dry_run: bool,
-    /// Fileservers that were scanned.
-    pub fileservers: Vec<String>,
-    /// Fileservers that are unreachable, unregistered or not selected.
-    pub unscanned: Vec<String>,
-    /// Number of repositories created.
-    pub repositories: u64,
-    /// Number of replicas created.
-    pub replicas: u64,
-    /// Number of created replicas that are in sync.
-    pub in_sync: u64,
-    /// Number of repositories that were already in the database.
-    pub known: u64,
-    /// Number of known repositories with new refs or a new placement.
-    pub rolled_forward: u64,
-    /// Number of known repositories that were renamed.
-    pub renamed: u64,
-    /// Number of known repositories that were removed.
-    pub removed: u64,
-    /// Number of known repositories that were undeleted.
-    pub undeleted: u64,
-    /// Highest repository ID that a scanned fileserver has ever stored.
-    pub highest: i64,
-    pub branch_rules: RestoredBranchRules,
-    /// Number of conflicts that need an operator.
-    pub unresolved: u64,
-    /// Inconsistencies that were found.
-    pub conflicts: Vec<Conflict>,
-    /// Whether the list of conflicts was truncated.
-    pub more_conflicts: bool,
-}
-
-/// An inconsistency between the replicas of a repository, or between them and the database.
-#[derive(Debug, Serialize)]
-pub struct Conflict {
-    pub repository: i64,
-    /// Repository name, or empty if it is unknown.
-    pub name: String,
-    /// Description of the inconsistency.
-    pub message: String,
-    /// The command that resolves it, or `None` if it needs no action.
-    pub command: Option<String>,
 }
 
 /// Restores the repositories that the database lacks, and updates those that it knows in an older
@@ -113,7 +67,7 @@ pub async fn run(
     if !options.dry_run {
         // A fleet that has never stored a repository has nothing to protect.
         if highest > RepositoryId::default() {
-            fleet_settings::mark_rebuilt_if_empty(&context.db).await?;
+            rebuild::mark_rebuilt_if_empty(&context.db).await?;
         }
         rebuild::reserve_ids_through(&context.db, highest).await?;
     }
@@ -158,7 +112,7 @@ pub async fn run(
             "unscanned": report.unscanned,
             "gone": options.gone,
         });
-        let action = "inventory.import";
+        let action = AuditAction::InventoryRebuild;
         let event = AuditEvent { actor: ACTOR, action, subject: "fleet", reason: None, detail };
         audit::append(&context.db, &event).await?;
     }
@@ -206,7 +160,7 @@ async fn probe(
 
     trusted.retain(|name| !is_registered(name) && !gone.contains(name));
     let mut unscanned = Unscanned { names: trusted, ids: BTreeSet::new() };
-    for ScanTarget { id, endpoint } in context.fileservers(&[]).await? {
+    for ScanTarget { id, endpoint } in scan_targets(&context.db, &[]).await? {
         if !gone.contains(&endpoint.name) && !reachable.iter().any(|target| target.id == id) {
             unscanned.ids.insert(id);
             unscanned.names.insert(endpoint.name);
@@ -245,7 +199,7 @@ async fn ensure_same_fleet(
             "the database belongs to fleet {}, but the controller to fleet {}",
             found.fleet_id, credentials.fleet
         ))
-        .hint("import into an empty database")
+        .hint("rebuild into an empty database")
         .into());
     }
     Ok(components::add(&context.db, &credentials.component).await?)
@@ -315,7 +269,7 @@ async fn resolve_targets(
             .into());
     }
 
-    let targets = context.fileservers(&selected).await?;
+    let targets = scan_targets(&context.db, &selected).await?;
     if targets.is_empty() {
         return Err(AdminError::bad_request("the database has no fileservers")
             .hint("specify each with --fileserver NAME=RACK@URL")
@@ -330,7 +284,7 @@ async fn keys_from_registered_agents(
     context: &InventoryContext,
     gone: &[String],
 ) -> anyhow::Result<HashMap<String, Vec<PublicKey>>> {
-    let mut targets = context.fileservers(&[]).await?;
+    let mut targets = scan_targets(&context.db, &[]).await?;
     targets.retain(|target| !gone.contains(&target.endpoint.name));
     let requests = targets.iter().map(|target| {
         context.agents.call(calls::GetTrustedKeys, &target.endpoint, scope::Fileserver, &Empty)
@@ -370,7 +324,7 @@ async fn register(
     })?;
 
     // Also in a dry run, after which the database no longer looks empty.
-    fleet_settings::mark_rebuilt_if_empty(&context.db).await?;
+    rebuild::mark_rebuilt_if_empty(&context.db).await?;
     let id = fileservers::add_at(&context.db, name, location, agent).await?;
     // The whole disk is about to be scanned, so count its replicas now. Otherwise they would appear
     // missing and be re-replicated before a controller checks it.

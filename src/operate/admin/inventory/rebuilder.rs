@@ -1,20 +1,20 @@
 //! Writes the repositories found on disk to the database, one batch at a time.
 
-use super::DiskReplica;
-use super::rebuild::{Conflict, MAX_LISTED_CONFLICTS, RebuildReport};
 use super::reconcile::{RestoreDecision, decide, names_with_quorum};
+use super::report::{Conflict, MAX_LISTED_CONFLICTS, RebuildReport};
 use super::roll_forward::{Changes, Unscanned, compare};
+use super::{ACTOR, DiskReplica};
 use serde_json::json;
-use trued_db::audit::AuditEvent;
+use trued_db::access::audit::{AuditEvent, Audited};
 use trued_db::rebuild::{self, RestoredRepository};
-use trued_db::{Database, DatabaseError, Result, repositories};
+use trued_db::storage::repositories;
+use trued_db::{Database, DatabaseError, Result};
+use trued_model::audit::AuditAction;
 use trued_model::fleet::Repository;
 use trued_model::id::RepositoryId;
 
-/// The actor in the audit log.
-pub(super) const ACTOR: &str = "local";
 /// The command for a repository that only needs another attempt.
-const RETRY_COMMAND: &str = "trued inventory import";
+const RETRY_COMMAND: &str = "trued inventory rebuild";
 
 /// A repository and its replicas on disk.
 type Scanned = (RepositoryId, Vec<DiskReplica>);
@@ -101,7 +101,7 @@ impl<'a> Rebuilder<'a> {
                 self.add_conflict(
                     *id,
                     name,
-                    "changed during the import",
+                    "changed during the rebuild",
                     Some(RETRY_COMMAND.to_owned()),
                 );
             } else if change.agreed {
@@ -113,7 +113,8 @@ impl<'a> Rebuilder<'a> {
             self.report.removed += 1;
             self.displaced.retain(|(displaced, _)| displaced != id);
             if !self.report.dry_run {
-                repositories::remove(&self.audited("repo.remove", *id, name), *id).await?;
+                repositories::remove(&self.audited(AuditAction::RepoRemove, *id, name), *id)
+                    .await?;
             }
         }
 
@@ -242,10 +243,10 @@ impl<'a> Rebuilder<'a> {
         let result = if self.report.dry_run {
             Ok(())
         } else if change == NameChange::Undelete {
-            let db = self.audited("repo.undelete", id, name);
+            let db = self.audited(AuditAction::RepoUndelete, id, name);
             repositories::undelete(&db, id, name).await.map(drop)
         } else {
-            repositories::rename(&self.audited("repo.rename", id, name), id, name).await
+            repositories::rename(&self.audited(AuditAction::RepoRename, id, name), id, name).await
         };
         match result {
             Err(DatabaseError::Rejected(cause)) => Ok(Some(cause)),
@@ -274,7 +275,7 @@ impl<'a> Rebuilder<'a> {
         }
 
         let ids: Vec<_> = batch.iter().map(|found| found.id).collect();
-        let action = "inventory.restore";
+        let action = AuditAction::InventoryRestore;
         let detail = json!({ "ids": ids });
         let event = AuditEvent { actor: ACTOR, action, subject: "fleet", reason: None, detail };
         let db = self.db.with_audit(&event);
@@ -325,7 +326,7 @@ impl<'a> Rebuilder<'a> {
         Ok(())
     }
 
-    fn audited(&self, action: &str, id: RepositoryId, subject: &str) -> Database {
+    fn audited(&self, action: AuditAction, id: RepositoryId, subject: &str) -> Audited {
         let reason = Some("found on disk");
         let detail = json!({ "id": id });
         self.db.with_audit(&AuditEvent { actor: ACTOR, action, subject, reason, detail })
@@ -333,7 +334,7 @@ impl<'a> Rebuilder<'a> {
 
     fn displace(&mut self, id: RepositoryId, name: &str) {
         if self.report.dry_run {
-            self.add_conflict(id, name, "its name is taken, unless the import releases it", None);
+            self.add_conflict(id, name, "its name is taken, unless the rebuild releases it", None);
         } else if self.displaced.len() < MAX_LISTED_CONFLICTS {
             self.displaced.push((id, name.to_owned()));
         } else {

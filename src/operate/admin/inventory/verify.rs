@@ -1,12 +1,16 @@
 //! Compares disks with the database without changing either.
 
-use super::{DiskCursor, InventoryContext, ScanTarget};
-use serde::Serialize;
+use super::{DiskCursor, InventoryContext, ScanTarget, scan_targets};
+use crate::error::AdminError;
+use crate::state::Admin;
 use std::collections::{BTreeMap, BTreeSet};
-use trued_db::{inventory, repositories};
+use trued_api_types::{InventoryDifference, InventoryVerifyReport, VerifyInventoryRequest};
+use trued_db::Database;
+use trued_db::storage::{inventory, repositories};
 use trued_model::contents::StoredReplica;
 use trued_model::fleet::{Replica, ReplicaState, Repository};
 use trued_model::id::{FileserverId, RepositoryId};
+use trued_rpc::AgentClient;
 
 /// Maximum number of differences in the report.
 pub const MAX_LISTED_DIFFERENCES: usize = 10_000;
@@ -15,60 +19,52 @@ const PAGE_SIZE: i64 = 1_000;
 /// Repositories that one query looks up by ID.
 const LOOKUP_BATCH_SIZE: usize = 1_000;
 
-/// Result of the comparison.
-#[derive(Debug, Default, Serialize)]
-pub struct InventoryVerifyReport {
-    /// Fileservers that were scanned.
-    pub fileservers: Vec<String>,
-    /// Number of replicas compared.
-    pub compared: u64,
-    /// Total number of differences.
-    pub different: u64,
-    /// The first differences, up to the listing limit.
-    pub differences: Vec<Difference>,
+/// Compares the disks of a running fleet.
+pub async fn online(
+    admin: &Admin,
+    request: VerifyInventoryRequest,
+) -> Result<InventoryVerifyReport, AdminError> {
+    run(&admin.db, &admin.creator.agents, &request.fileservers).await
 }
 
-/// A replica whose state on disk differs from the database.
-#[derive(Debug, PartialEq, Eq, Serialize)]
-pub struct Difference {
-    pub fileserver: String,
-    pub repository: i64,
-    /// Repository name, or empty if it is unknown.
-    pub name: String,
-    /// One of `missing`, `untracked`, `checksum`, `corrupt`, `identity` or `database-behind`.
-    pub kind: &'static str,
-    /// The state in the database and the state on disk.
-    pub detail: String,
+/// Compares the disks without a controller.
+pub async fn offline(
+    context: &InventoryContext,
+    fileservers: &[String],
+) -> Result<InventoryVerifyReport, AdminError> {
+    run(&context.db, &context.agents, fileservers).await
 }
 
 /// Compares the named fileservers, or all of them if `fileservers` is empty.
-pub async fn run(
-    context: &InventoryContext,
+async fn run(
+    db: &Database,
+    agents: &AgentClient,
     fileservers: &[String],
-) -> anyhow::Result<InventoryVerifyReport> {
-    let targets = context.fileservers(fileservers).await?;
+) -> Result<InventoryVerifyReport, AdminError> {
+    let targets = scan_targets(db, fileservers).await?;
     let mut report = InventoryVerifyReport::default();
     for target in targets {
         report.fileservers.push(target.endpoint.name.clone());
-        compare(context, DiskCursor::new(target), &mut report).await?;
+        compare(db, agents, DiskCursor::new(target), &mut report).await?;
     }
     Ok(report)
 }
 
 /// Compares one disk, one page at a time.
 async fn compare(
-    context: &InventoryContext,
+    db: &Database,
+    agents: &AgentClient,
     mut disk: DiskCursor,
     report: &mut InventoryVerifyReport,
-) -> anyhow::Result<()> {
+) -> Result<(), AdminError> {
     let mut after = RepositoryId(0);
     loop {
-        disk.fill(&context.agents).await?;
+        disk.fill(agents).await?;
         let on_disk = disk.take();
         // After the disk's last page, compare all remaining database rows.
         let through = if disk.is_exhausted() { RepositoryId(i64::MAX) } else { disk.through };
-        let expected = expected_repositories(context, disk.target.id, after, through).await?;
-        compare_page(context, &disk.target, &on_disk, &expected, report).await?;
+        let expected = expected_repositories(db, disk.target.id, after, through).await?;
+        compare_page(db, &disk.target, &on_disk, &expected, report).await?;
         if disk.is_exhausted() {
             return Ok(());
         }
@@ -79,15 +75,14 @@ async fn compare(
 /// Returns the repositories that the database expects on a fileserver, with IDs in `(after,
 /// through]`.
 async fn expected_repositories(
-    context: &InventoryContext,
+    db: &Database,
     fileserver: FileserverId,
     mut after: RepositoryId,
     through: RepositoryId,
-) -> anyhow::Result<BTreeSet<RepositoryId>> {
+) -> Result<BTreeSet<RepositoryId>, AdminError> {
     let mut all = BTreeSet::new();
     loop {
-        let page =
-            inventory::expected_repositories(&context.db, fileserver, after, PAGE_SIZE).await?;
+        let page = inventory::expected_repositories(db, fileserver, after, PAGE_SIZE).await?;
         let is_full_page = i64::try_from(page.len()).unwrap_or(0) >= PAGE_SIZE;
         all.extend(page.iter().copied().filter(|id| *id <= through));
         match page.last() {
@@ -98,20 +93,20 @@ async fn expected_repositories(
 }
 
 async fn compare_page(
-    context: &InventoryContext,
+    db: &Database,
     target: &ScanTarget,
     on_disk: &[StoredReplica],
     expected: &BTreeSet<RepositoryId>,
     report: &mut InventoryVerifyReport,
-) -> anyhow::Result<()> {
+) -> Result<(), AdminError> {
     let ids: BTreeSet<RepositoryId> =
         on_disk.iter().map(|entry| entry.repository).chain(expected.iter().copied()).collect();
     let ids: Vec<_> = ids.into_iter().collect();
 
     for batch in ids.chunks(LOOKUP_BATCH_SIZE) {
-        let rows = repositories::by_ids(&context.db, batch).await?;
+        let rows = repositories::by_ids(db, batch).await?;
         let rows: BTreeMap<_, _> = rows.into_iter().map(|row| (row.id, row)).collect();
-        let replicas = repositories::replicas_of(&context.db, batch).await?;
+        let replicas = repositories::replicas_of(db, batch).await?;
         for id in batch {
             let replica = replicas
                 .iter()
@@ -123,19 +118,18 @@ async fn compare_page(
                 continue;
             };
 
-            // The lookup costs a query, so skip it for a difference that is only counted.
-            let is_listed = report.differences.len() < MAX_LISTED_DIFFERENCES;
-            if is_listed
-                && row.is_none()
-                && repositories::find_import(&context.db, *id).await?.is_some()
-            {
+            report.different += 1;
+            if report.differences.len() >= MAX_LISTED_DIFFERENCES {
+                continue;
+            }
+            if row.is_none() && repositories::find_import(db, *id).await?.is_some() {
                 detail = String::from("database: unfinished import; disk: a replica of it");
             }
-            report.add(Difference {
+            report.differences.push(InventoryDifference {
                 fileserver: target.endpoint.name.clone(),
                 repository: id.0,
                 name: repository_name(row, stored).unwrap_or_default(),
-                kind,
+                kind: kind.to_owned(),
                 detail,
             });
         }
@@ -151,16 +145,7 @@ fn repository_name(row: Option<&Repository>, on_disk: Option<&StoredReplica>) ->
     }
 }
 
-impl InventoryVerifyReport {
-    fn add(&mut self, difference: Difference) {
-        self.different += 1;
-        if self.differences.len() < MAX_LISTED_DIFFERENCES {
-            self.differences.push(difference);
-        }
-    }
-}
-
-/// The fields of a [`Difference`] that say how the replica differs.
+/// The fields of a difference that say how the replica differs.
 struct Mismatch {
     kind: &'static str,
     detail: String,

@@ -5,22 +5,24 @@
 //! and each has a page in `docs/runbook/`.
 
 use crate::UnappliedEdit;
+use crate::state::GracePeriods;
 use std::collections::BTreeMap;
 use std::time::Duration;
-use trued_api_types::{GoalForecast, HealthCode, HealthLevel, HealthReport, MutedCode, RoleCount};
-use trued_db::components::DependencyErrors;
-use trued_db::drains::Drain;
-use trued_db::pushes::RecentPushCounts;
+use trued_api_types::{
+    GoalForecast, HealthCode, HealthLevel, HealthReport, MutedCode, RaisedCode, RoleCount,
+};
+use trued_db::access::component_status::dependency_errors::DependencyErrors;
 use trued_db::report::BacklogCounts;
-use trued_model::ByteSize;
-use trued_model::Timestamp;
+use trued_db::report::rows::RepositoryCounts;
+use trued_db::serving::pushes::RecentPushCounts;
+use trued_db::topology::drains::Drain;
 use trued_model::circuit_breaker::CircuitBreaker;
 use trued_model::exception::Exception;
 use trued_model::fleet::{DiskState, Fileserver, Health, Intent};
 use trued_model::goal::{GoalState, GoalStatus, Severity};
 use trued_model::humanize::format_list;
 use trued_model::id::FileserverId;
-use trued_model::report::RepositoryCounts;
+use trued_model::{ByteSize, Timestamp};
 
 mod backlog;
 mod dependencies;
@@ -29,6 +31,7 @@ mod fileservers;
 pub(crate) mod gather;
 mod goals;
 pub mod muted;
+mod redundancy;
 mod repositories;
 mod service;
 
@@ -46,45 +49,6 @@ pub const KEY_ERROR_WINDOW: Duration = Duration::from_mins(2);
 
 /// Maximum number of names in a message; the rest are counted.
 const MAX_NAMES: usize = 3;
-
-/// All health codes, most urgent first.
-pub const ALL: &[&str] = &[
-    "DATABASE_DOWN",
-    "ROUTERS_DOWN",
-    "NO_REPLICA",
-    "REPOSITORY_UNAVAILABLE",
-    "REPOSITORY_READ_ONLY",
-    "LAST_REPLICA",
-    "LFS_LOST",
-    "FILESERVER_EMPTY",
-    "CONTROLLER_PARTITIONED",
-    "DATABASE_BEHIND",
-    "DISK_FULL",
-    "DISK_FAILING",
-    "FILESERVER_DOWN",
-    "REPOSITORY_DEGRADED",
-    "COMPONENT_DOWN",
-    "LFS_STORE_DOWN",
-    "BACKUP_STORE_DOWN",
-    "REQUESTS_FAILING",
-    "SATURATED",
-    "UNKNOWN_REPOSITORY",
-    "REPOSITORY_STUCK",
-    "REPAIR_FAILING",
-    "KEYS_OUTDATED",
-    "GOAL_NO_DATA",
-    "GOAL_STALE",
-    "GOAL_INVALID",
-    "GOALS_PENDING",
-    "GOALS_UNCONFIRMED",
-    "HEALING_PAUSED",
-    "BREAKER_OPEN",
-    "BACKLOG_STALLED",
-    "DRAIN_STALLED",
-    "DISK_NEARLY_FULL",
-    "HEADROOM_LOW",
-    "REDIS_DOWN",
-];
 
 /// Inputs of the health checks.
 #[derive(Debug, Clone, Copy)]
@@ -126,9 +90,10 @@ pub struct HealthInputs<'a> {
     pub failures: &'a [String],
     /// `(component, limit)` pairs reported during the last [`SATURATION_WINDOW`].
     pub saturated: &'a [(String, String)],
-    /// Repairs with work that has been ready for `STALLED_AFTER` and no attempt finished in that
-    /// time.
+    /// The repairs in the view `stalled_repairs`.
     pub stalled: &'a [StalledRepair],
+    /// The goals in the view `failing_goals`.
+    pub failing_goals: &'a [String],
     /// Goals that are overdue for evaluation.
     pub overdue_goals: &'a [String],
     /// The files of the revision in force that this binary cannot parse, with their errors.
@@ -148,13 +113,44 @@ pub struct HealthInputs<'a> {
     pub now: Timestamp,
 }
 
-/// How long re-replication waits for offline fileservers.
-#[derive(Debug, Clone, Copy, Default)]
-pub struct GracePeriods {
-    /// `fleet.grace`.
-    pub fileserver: Duration,
-    /// `fleet.rack_grace`, which also applies to a zone.
-    pub rack: Duration,
+impl<'a> HealthInputs<'a> {
+    /// Returns the inputs for a fleet of which only the backlog is known.
+    pub fn empty(backlog: &'a BacklogCounts) -> Self {
+        Self {
+            goals: &[],
+            severities: const { &BTreeMap::new() },
+            grace: GracePeriods::default(),
+            backlog,
+            repositories: None,
+            roles: &[],
+            forecasts: &[],
+            restoring_repairs: &[],
+            key_errors: &[],
+            fileservers: &[],
+            in_maintenance: &[],
+            drains: &[],
+            breakers: &[],
+            unknown_replicas: &[],
+            ahead_of_database: &[],
+            lost_lfs: &[],
+            confining_rules: &[],
+            growing_owners: &[],
+            recent_pushes: RecentPushCounts::default(),
+            failures: &[],
+            saturated: &[],
+            stalled: &[],
+            failing_goals: &[],
+            overdue_goals: &[],
+            definition_errors: const { &BTreeMap::new() },
+            unapplied_edit: None,
+            database_error: None,
+            redis_error: None,
+            dependency_errors: &[],
+            exceptions: &[],
+            hindrances: &[],
+            now: Timestamp::EPOCH,
+        }
+    }
 }
 
 /// A repair that has ready findings but makes no progress.
@@ -175,9 +171,10 @@ pub struct StalledRepair {
 pub fn report(inputs: &HealthInputs<'_>) -> HealthReport {
     let mut details = Vec::new();
     let mut muted = Vec::new();
-    for code in ALL {
-        let result = run_check(code, inputs);
-        match muted::find_mute(code, inputs.exceptions) {
+    for &code in HealthCode::ALL {
+        let result = run_check(code, inputs).map(|problem| problem.raise(code));
+        let mute = muted::find_mute(code.as_str(), inputs.exceptions);
+        match mute.filter(|_| code.properties().can_be_muted) {
             Some(mute) => {
                 muted.push(MutedCode { message: result.map(|raised| raised.message), ..mute });
             }
@@ -207,70 +204,46 @@ pub fn report(inputs: &HealthInputs<'_>) -> HealthReport {
     HealthReport { level, codes, details, muted }
 }
 
-/// Whether the code means that data is at risk or unavailable. Other codes are warnings.
-fn is_error(code: &str) -> bool {
-    matches!(
-        code,
-        "DATABASE_DOWN"
-            | "ROUTERS_DOWN"
-            | "NO_REPLICA"
-            | "REPOSITORY_UNAVAILABLE"
-            | "REPOSITORY_READ_ONLY"
-            | "LAST_REPLICA"
-            | "LFS_LOST"
-            | "FILESERVER_EMPTY"
-            | "DISK_FULL"
-            | "CONTROLLER_PARTITIONED"
-            | "DATABASE_BEHIND"
-    )
-}
-
-fn run_check(code: &str, inputs: &HealthInputs<'_>) -> Option<HealthCode> {
-    let Problem { message, hint } = match code {
-        "DATABASE_DOWN" => service::database_down(inputs),
-        "ROUTERS_DOWN" => service::routers_down(inputs),
-        "COMPONENT_DOWN" => service::component_down(inputs),
-        "REPOSITORY_UNAVAILABLE" => repositories::unavailable(inputs),
-        "REPOSITORY_READ_ONLY" => repositories::read_only(inputs),
-        "REPOSITORY_DEGRADED" => repositories::degraded(inputs),
-        "REPAIR_FAILING" => backlog::repair_failing(inputs),
-        "KEYS_OUTDATED" => fileservers::keys_outdated(inputs),
-        "NO_REPLICA" => repositories::no_replica(inputs),
-        "LAST_REPLICA" => repositories::last_replica(inputs),
-        "LFS_LOST" => repositories::lfs_lost(inputs),
-        "FILESERVER_EMPTY" => fileservers::fileserver_empty(inputs),
-        "DISK_FULL" => disks::full(inputs),
-        "DISK_FAILING" => disks::failing(inputs),
-        "DISK_NEARLY_FULL" => disks::nearly_full(inputs),
-        "CONTROLLER_PARTITIONED" => fileservers::controller_partitioned(inputs),
-        "DATABASE_BEHIND" => repositories::database_behind(inputs),
-        "REQUESTS_FAILING" => service::requests_failing(inputs),
-        "SATURATED" => service::saturated(inputs),
-        "UNKNOWN_REPOSITORY" => repositories::unknown_repository(inputs),
-        "REPOSITORY_STUCK" => backlog::repository_stuck(inputs),
-        "GOAL_NO_DATA" => goals::goal_no_data(inputs),
-        "GOAL_STALE" => goals::goal_stale(inputs),
-        "GOAL_INVALID" => goals::goal_invalid(inputs),
-        "GOALS_PENDING" => goals::goals_pending(inputs),
-        "GOALS_UNCONFIRMED" => backlog::goals_unconfirmed(inputs),
-        "HEALING_PAUSED" => healing_paused(inputs),
-        "BREAKER_OPEN" => backlog::circuit_breaker_tripped(inputs),
-        "BACKLOG_STALLED" => {
+fn run_check(code: HealthCode, inputs: &HealthInputs<'_>) -> Option<Problem> {
+    match code {
+        HealthCode::DatabaseDown => service::database_down(inputs),
+        HealthCode::RoutersDown => service::routers_down(inputs),
+        HealthCode::ComponentDown => service::component_down(inputs),
+        HealthCode::RepositoryUnavailable => repositories::unavailable(inputs),
+        HealthCode::RepositoryReadOnly => repositories::read_only(inputs),
+        HealthCode::RepositoryDegraded => repositories::degraded(inputs),
+        HealthCode::RepairFailing => backlog::repair_failing(inputs),
+        HealthCode::KeysOutdated => fileservers::keys_outdated(inputs),
+        HealthCode::NoReplica => repositories::no_replica(inputs),
+        HealthCode::LastReplica => repositories::last_replica(inputs),
+        HealthCode::LfsLost => repositories::lfs_lost(inputs),
+        HealthCode::FileserverEmpty => fileservers::fileserver_empty(inputs),
+        HealthCode::DiskFull => disks::full(inputs),
+        HealthCode::DiskFailing => disks::failing(inputs),
+        HealthCode::DiskNearlyFull => disks::nearly_full(inputs),
+        HealthCode::ControllerPartitioned => fileservers::controller_partitioned(inputs),
+        HealthCode::DatabaseBehind => repositories::database_behind(inputs),
+        HealthCode::RequestsFailing => service::requests_failing(inputs),
+        HealthCode::Saturated => service::saturated(inputs),
+        HealthCode::UnknownRepository => repositories::unknown_repository(inputs),
+        HealthCode::RepositoryStuck => backlog::repository_stuck(inputs),
+        HealthCode::GoalNoData => goals::goal_no_data(inputs),
+        HealthCode::GoalStale => goals::goal_stale(inputs),
+        HealthCode::GoalInvalid => goals::goal_invalid(inputs),
+        HealthCode::GoalsPending => goals::goals_pending(inputs),
+        HealthCode::GoalsUnconfirmed => backlog::goals_unconfirmed(inputs),
+        HealthCode::HealingPaused => healing_paused(inputs),
+        HealthCode::BreakerOpen => backlog::circuit_breaker_tripped(inputs),
+        HealthCode::BacklogStalled => {
             backlog::backlog_stalled(inputs).or_else(|| backlog::long_waits(inputs))
         }
-        "REDIS_DOWN" => dependencies::redis_down(inputs),
-        "LFS_STORE_DOWN" => dependencies::lfs_store_down(inputs),
-        "BACKUP_STORE_DOWN" => dependencies::backup_store_down(inputs),
-        "DRAIN_STALLED" => fileservers::drain_stalled(inputs),
-        "HEADROOM_LOW" => fileservers::headroom_low(inputs),
-        "FILESERVER_DOWN" => fileservers::fileserver_down(inputs),
-        _ => None,
-    }?;
-
-    let impact = service::impact(code, inputs);
-    let action = service::action(code, inputs);
-    let is_error = is_error(code);
-    Some(HealthCode { code: code.to_owned(), is_error, message, impact, action, hint })
+        HealthCode::RedisDown => dependencies::redis_down(inputs),
+        HealthCode::LfsStoreDown => dependencies::lfs_store_down(inputs),
+        HealthCode::BackupStoreDown => dependencies::backup_store_down(inputs),
+        HealthCode::DrainStalled => fileservers::drain_stalled(inputs),
+        HealthCode::HeadroomLow => fileservers::headroom_low(inputs),
+        HealthCode::FileserverDown => fileservers::fileserver_down(inputs),
+    }
 }
 
 fn healing_paused(inputs: &HealthInputs<'_>) -> Option<Problem> {
@@ -279,15 +252,31 @@ fn healing_paused(inputs: &HealthInputs<'_>) -> Option<Problem> {
     Some(Problem::new(message, "run trued exception list, and end those that are not needed"))
 }
 
-/// What a failed check reports.
+/// What a failed check reports. [`RaisedCode`] describes the fields.
 struct Problem {
     message: String,
+    impact: Option<String>,
+    action: Option<String>,
     hint: String,
 }
 
 impl Problem {
     fn new(message: String, hint: impl Into<String>) -> Self {
-        Self { message, hint: hint.into() }
+        Self { message, impact: None, action: None, hint: hint.into() }
+    }
+
+    fn impact(self, impact: impl Into<String>) -> Self {
+        Self { impact: Some(impact.into()), ..self }
+    }
+
+    fn action(self, action: impl Into<String>) -> Self {
+        Self { action: Some(action.into()), ..self }
+    }
+
+    fn raise(self, code: HealthCode) -> RaisedCode {
+        let Self { message, impact, action, hint } = self;
+        let is_error = code.properties().is_error;
+        RaisedCode { code: code.to_string(), is_error, message, impact, action, hint }
     }
 }
 

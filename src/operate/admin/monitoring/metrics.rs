@@ -2,6 +2,7 @@
 //! a process's connections to the database and Redis.
 
 use std::time::Duration;
+use trued_api_types::HealthCode;
 use trued_model::ByteSize;
 use trued_model::finding::FindingState;
 use trued_model::fleet::{Availability, Health};
@@ -198,8 +199,8 @@ impl FleetMetrics {
         self.locks_removed.remove([fileserver]);
     }
 
-    pub fn set_health_code(&self, code: &str, raised: bool) {
-        self.health_codes.with([code]).set(i64::from(raised));
+    pub fn set_health_code(&self, code: HealthCode, raised: bool) {
+        self.health_codes.with([code.as_str()]).set(i64::from(raised));
     }
 }
 

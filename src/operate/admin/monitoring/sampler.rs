@@ -4,20 +4,21 @@
 //! In a controller, samples are refreshed in the background while scrapes keep arriving, because
 //! counting a large backlog can exceed the scrape timeout.
 
+use crate::loaded_goals::severities;
 use crate::monitoring::metrics::{DependencyMetrics, FleetMetrics};
-use crate::monitoring::snapshot::MAX_SAMPLE_AGE;
 use crate::monitoring::{health_checks, status};
-use crate::reconciliation::loaded_goals::severities;
 use crate::state::Admin;
+use crate::state::snapshot::MAX_SAMPLE_AGE;
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 use tokio::sync::Mutex;
-use trued_api_types::FleetStatus;
-use trued_db::{
-    Database, DatabaseError, Result, candidates, drains, exceptions, fileservers, goals,
-    maintenance, report,
-};
+use trued_api_types::{FleetStatus, HealthCode};
+use trued_db::policy::exceptions;
+use trued_db::reconcile::{candidates, goals};
+use trued_db::storage::maintenance;
+use trued_db::topology::{drains, fileservers};
+use trued_db::{Database, DatabaseError, Result, report};
 use trued_model::Timestamp;
 use trued_model::finding::FindingState;
 use trued_model::fleet::{Availability, Fileserver, Health, Intent};
@@ -244,7 +245,7 @@ impl MetricsSampler {
         self.metrics.set_zones(
             all.iter().filter_map(|server| Some((server.name.as_str(), server.zone.as_deref()?))),
         );
-        let leases = trued_db::maintenance_leases::active(db).await?;
+        let leases = trued_db::topology::maintenance_leases::active(db).await?;
         let in_maintenance =
             all.iter().filter(|server| leases.iter().any(|lease| lease.fileserver_id == server.id));
         self.metrics.set_maintenance(in_maintenance.map(|server| server.name.as_str()));
@@ -256,9 +257,8 @@ impl MetricsSampler {
 
     /// Exports the values that `trued status` shows.
     fn export_status(&self, status: &FleetStatus) {
-        for code in health_checks::ALL {
-            let is_raised = status.health.codes.iter().any(|raised| raised == code);
-            self.metrics.set_health_code(code, is_raised);
+        for &code in HealthCode::ALL {
+            self.metrics.set_health_code(code, status.health.raises(code));
         }
         for count in &status.roles {
             let down = i64::try_from(count.down.len()).unwrap_or(i64::MAX);
@@ -331,10 +331,10 @@ impl MetricsSampler {
         self.metrics.set_rate_ratio(backpressure.repair_rate());
         if let Some(problem) = db_health.problem().filter(|_| db_health.is_down()) {
             tracing::debug!(error = problem, "skipping database metrics");
-            self.metrics.set_health_code("DATABASE_DOWN", true);
+            self.metrics.set_health_code(HealthCode::DatabaseDown, true);
         }
-        if let Some(outbox) = &admin.outbox {
-            self.count_notifications(outbox.delivery_counts(), sample_state);
+        if let Some(send_buffer) = &admin.send_buffer {
+            self.count_notifications(send_buffer.delivery_counts(), sample_state);
             self.dependencies.set_redis_up(admin.redis_error().is_none());
         }
     }

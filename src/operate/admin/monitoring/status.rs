@@ -6,24 +6,23 @@ mod sections;
 
 use crate::error::AdminError;
 use crate::fleet::fileservers::summaries;
+use crate::loaded_goals::{severities, sync_files};
 use crate::monitoring::health_checks::{self, HealthInputs, gather};
-use crate::monitoring::{forecasts, liveness};
 use crate::reconciliation::goal_status::{goal_summary, slowed_goals};
-use crate::reconciliation::loaded_goals::{severities, sync_files};
 use crate::state::Admin;
+use crate::{forecasts, liveness};
 use facts::{ControlFacts, GoalFacts, RepositoryFacts};
 use sections::{
     backlog_summary, backpressure, breaker_status, capacity, drain_summary, recent_traffic,
 };
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use trued_api_types::{
     BacklogSummary, CapacitySummary, FileserverSummary, FleetStatus, TrafficSummary,
 };
+use trued_db::access::component_status::dependency_errors;
 use trued_db::report::BacklogCounts;
-use trued_db::{components, fileservers, pushes};
-use trued_model::Timestamp;
+use trued_db::topology::fileservers;
 use trued_model::fleet::Fileserver;
 use trued_model::goal::GoalStatus;
 
@@ -77,39 +76,13 @@ async fn read_with_retries(admin: &Admin) -> Result<FleetStatus, AdminError> {
 fn status_without_database(admin: &Admin, db_error: &str) -> FleetStatus {
     let redis_error = admin.redis_error();
     let definitions = admin.definitions.current();
+    let backlog = BacklogCounts::default();
 
     let inputs = HealthInputs {
-        goals: &[],
-        severities: &BTreeMap::new(),
-        grace: admin.grace,
-        backlog: &BacklogCounts::default(),
-        repositories: None,
-        roles: &[],
-        forecasts: &[],
-        restoring_repairs: &[],
-        key_errors: &[],
-        fileservers: &[],
-        in_maintenance: &[],
-        drains: &[],
-        breakers: &[],
-        unknown_replicas: &[],
-        ahead_of_database: &[],
-        lost_lfs: &[],
-        confining_rules: &[],
-        growing_owners: &[],
-        recent_pushes: pushes::RecentPushCounts::default(),
-        failures: &[],
-        saturated: &[],
-        stalled: &[],
-        overdue_goals: &[],
         definition_errors: &definitions.errors,
-        unapplied_edit: None,
         database_error: Some(db_error),
         redis_error: redis_error.as_deref(),
-        dependency_errors: &[],
-        exceptions: &[],
-        hindrances: &[],
-        now: Timestamp::EPOCH,
+        ..HealthInputs::empty(&backlog)
     };
     FleetStatus {
         fleet_id: admin.fleet.clone(),
@@ -176,17 +149,16 @@ pub(crate) async fn assess(
         ControlFacts::read(admin, now),
         RepositoryFacts::read(admin, counts, now)
     );
-    let GoalFacts { states, overdue, outlooks, unapplied_edit } = goal_facts?;
+    let GoalFacts { states, failing, overdue, outlooks, unapplied_edit } = goal_facts?;
     let ControlFacts { breakers, held, drains, exceptions, components, key_errors, saturated } =
         control_facts?;
     let RepositoryFacts { repositories, unknown, ahead, recent_pushes, failures, stalled } =
         repository_facts?;
 
-    let dependency_errors =
-        components::dependency_errors(db, now - liveness::HEARTBEAT_TIMEOUT).await?;
+    let dependency_errors = dependency_errors::since(db, now - liveness::HEARTBEAT_TIMEOUT).await?;
     let is_expected = |server: &&Fileserver| !health_checks::is_retired_or_lost(server, &drains);
     let expected: Vec<&Fileserver> = all.iter().filter(is_expected).collect();
-    let leases = trued_db::maintenance_leases::active(db).await?;
+    let leases = trued_db::topology::maintenance_leases::active(db).await?;
     let in_maintenance: Vec<_> = leases.iter().map(|lease| lease.fileserver_id).collect();
     let roles = liveness::role_counts(&components, &expected, &in_maintenance);
     let forecasts = forecasts::of_backlog(&outlooks);
@@ -219,6 +191,7 @@ pub(crate) async fn assess(
         failures: &failures,
         saturated: &saturated,
         stalled: &stalled,
+        failing_goals: &failing,
         overdue_goals: &overdue,
         definition_errors: &definitions.errors,
         unapplied_edit: unapplied_edit.as_ref(),
@@ -251,7 +224,7 @@ pub(crate) async fn assess(
         forecasts,
         fileservers: Vec::new(),
         components,
-        drains: drains.iter().map(|drain| drain_summary(admin, drain, &outlooks, now)).collect(),
+        drains: drains.iter().map(|drain| drain_summary(drain, &outlooks, now)).collect(),
         breakers: breakers
             .into_iter()
             .filter(|breaker| !breaker.is_reset())

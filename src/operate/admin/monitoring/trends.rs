@@ -8,16 +8,20 @@ use crate::state::Admin;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
-use trued_db::audit::{self, AuditFilter, AuditRecord};
-use trued_db::fileserver_minutes::{self, FileserverMinute};
+use trued_api_types::Period;
+use trued_db::Database;
+use trued_db::access::audit::{self, AuditFilter, AuditRecord};
+use trued_db::reconcile::goals;
 use trued_db::report::traffic;
 use trued_db::report::trend::{self, GoalSample};
-use trued_db::{Database, fileservers, goals, request_minutes};
+use trued_db::serving::request_minutes;
+use trued_db::topology::fileserver_minutes::{self, FileserverMinute};
+use trued_db::topology::fileservers;
 use trued_model::Timestamp;
 use trued_model::fleet::Health;
 use trued_model::id::FileserverId;
+use trued_model::request_counts::{RequestCounts, RequestKind};
 use trued_model::traffic::TrafficTotals;
-use trued_model::trend::{Period, RequestCounts, RequestKind};
 
 /// A new fleet gets a period of only this many steps, so that its first minutes are visible.
 const MIN_STEPS: u32 = 10;

@@ -1,22 +1,22 @@
 //! Operation that lists the backlog.
 
 use crate::error::AdminError;
+use crate::forecasts::throughput;
+use crate::loaded_goals::{find_goal_status, fresh_definitions};
 use crate::lookup::find_fileserver;
-use crate::monitoring::forecasts::throughput;
 use crate::pagination::truncate_page;
-use crate::reconciliation::loaded_goals::{find_goal_status, fresh_definitions};
 use crate::state::Admin;
 use std::str::FromStr;
 use std::sync::Arc;
 use trued_api_types::{BacklogList, BacklogQuery, DEFAULT_PAGE_SIZE};
-use trued_db::goals::states;
+use trued_db::reconcile::goals::states;
 use trued_db::report::backlog::BacklogCursor;
+use trued_db::report::rows::BacklogRow;
 use trued_db::report::{self, BacklogFilter};
 use trued_goals::Goal;
 use trued_model::goal::{GoalMode, GoalState, GoalStatus};
 use trued_model::humanize::{format_count, format_list};
 use trued_model::keyword::UnknownKeyword;
-use trued_model::report::BacklogRow;
 use trued_revisions::Definitions;
 
 const MAX_PAGE_SIZE: i64 = 10_000;
@@ -86,7 +86,9 @@ fn empty_backlog_reason(status: &GoalStatus, goal: Option<&Goal>) -> Option<Stri
         }
         _ => return None,
     };
-    Some(format!("goal {name} {cause}: `trued goal run {name}` lists its violations"))
+    Some(format!(
+        "goal {name} {cause}: `trued goal evaluate --dry-run {name}` lists its violations"
+    ))
 }
 
 /// Describes findings that get no repair, because an empty backlog alone would suggest that all
@@ -103,10 +105,10 @@ fn report_only_note(states: &[GoalStatus], definitions: &Definitions) -> Option<
     let found: Vec<_> = states.iter().filter(is_report_only).collect();
     let command = match found.as_slice() {
         [] => return None,
-        [goal_status] => format!("`trued goal run {}`", goal_status.goal),
+        [goal_status] => format!("`trued goal evaluate --dry-run {}`", goal_status.goal),
         many => {
             let names: Vec<_> = many.iter().map(|goal_status| goal_status.goal.as_str()).collect();
-            format!("`trued goal run NAME` for {}", format_list(&names, MAX_NAMES))
+            format!("`trued goal evaluate --dry-run NAME` for {}", format_list(&names, MAX_NAMES))
         }
     };
 

@@ -6,11 +6,11 @@ use crate::state::Admin;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use trued_api_types::BacklogQuery;
-use trued_db::goals::states;
+use trued_db::reconcile::goals::states;
+use trued_db::report::rows::BacklogRow;
 use trued_db::report::{BacklogFilter, backlog};
 use trued_model::Timestamp;
 use trued_model::finding::FindingState;
-use trued_model::report::BacklogRow;
 
 /// Findings that are read per goal. A goal with more gets lower bounds.
 const SAMPLE_SIZE: u16 = 1_000;

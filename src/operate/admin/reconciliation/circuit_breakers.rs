@@ -2,14 +2,15 @@
 
 use crate::change::{Change, changed};
 use crate::error::{AdminError, check_role, did_you_mean};
+use crate::loaded_goals::{find_goal_status, fresh_definitions};
 use crate::reconciliation::goal_status::has_no_data;
-use crate::reconciliation::loaded_goals::{find_goal_status, fresh_definitions};
 use crate::state::Admin;
 use crate::validate::reason;
 use serde_json::json;
 use trued_api_types::{ApproveRequest, ChangeResponse};
-use trued_db::budgets::{self, GoalBudget};
-use trued_db::{circuit_breakers, goals, programs};
+use trued_db::reconcile::budgets::{self, GoalBudget};
+use trued_db::reconcile::{circuit_breakers, goals, programs};
+use trued_model::audit::AuditAction;
 use trued_model::circuit_breaker::{REBUILT, name_for_goal, name_for_removals};
 use trued_model::humanize::format_count;
 use trued_model::operator::{Operator, OperatorRole};
@@ -94,7 +95,7 @@ pub async fn approve(
         }
         if let Some(goal) = no_data_goal {
             let detail = json!({ "looked_at": goal.error });
-            change.record("goal.approve", &goal.goal, detail).await?;
+            change.record(AuditAction::GoalApprove, &goal.goal, detail).await?;
             goals::record_population(&admin.db, &goal.goal, None).await?;
             admin.trigger.evaluate(Some(&goal.goal));
             messages.push(format!(
@@ -118,7 +119,7 @@ impl OverBudget {
         let goal = &self.budget.goal;
         let repairs = format_count(self.waiting, "destructive repair");
         AdminError::unsafe_now(format!("goal {goal} has {repairs} over its budget")).hint(format!(
-            "check `trued goal run {goal}`; an admin allows them with --confirm {}",
+            "check `trued goal evaluate --dry-run {goal}`; an admin allows them with --confirm {}",
             self.waiting
         ))
     }
@@ -148,7 +149,8 @@ async fn approve_over_budget(
 
     let repairs = format_count(over.waiting, "destructive repair");
     let write = async {
-        let db = change.audited("goal.approve", goal, json!({ "confirmed": over.waiting }));
+        let db =
+            change.audited(AuditAction::GoalApprove, goal, json!({ "confirmed": over.waiting }));
         budgets::approve(&db, &over.budget, over.waiting).await?;
         Ok(changed(format!("goal {goal} may start {repairs}")))
     };

@@ -5,18 +5,19 @@
 //! started after the revision, and after the last repair that could have caused one.
 
 use crate::error::AdminError;
-use crate::reconciliation::revisions::find_revision;
+use crate::lookup::find_revision;
 use crate::state::Admin;
 use trued_api_types::{Convergence, ConvergenceQuery};
+use trued_db::Database;
+use trued_db::reconcile::{goals, revisions};
 use trued_db::report::backlog::FAILING_AFTER;
 use trued_db::report::convergence::{self, OpenWork};
-use trued_db::{Database, goals, revisions};
 use trued_goals::Goal;
 use trued_model::Timestamp;
 use trued_model::finding::{Deferral, FindingState};
 use trued_model::goal::{GoalMode, GoalState, GoalStatus};
 use trued_model::humanize::format_count;
-use trued_model::step::Step;
+use trued_model::step::{Purpose, Step};
 use trued_revisions::{Definitions, sql_engine};
 
 /// Returns what is left of the work of a revision.
@@ -124,13 +125,12 @@ async fn load(db: &Database, number: i64) -> Result<Definitions, AdminError> {
 /// Returns the step of the goal's repair, unless the goal only reports.
 fn step_of(definitions: &Definitions, goal: &Goal) -> Option<Step> {
     let step = definitions.repairs.get(goal.repair.as_deref()?)?.step;
-    (goal.mode != GoalMode::Observe && step != Step::Notify).then_some(step)
+    (goal.mode != GoalMode::Observe && !step.only_reports()).then_some(step)
 }
 
 /// Whether `next` can be needed to finish what `step` began.
 fn may_follow(step: Step, next: Step) -> bool {
-    matches!(next, Step::Remove | Step::Purge)
-        || (step == Step::SetReplication && next == Step::Replicate)
+    next.properties().purpose == Purpose::Cleanup || (step.sets_factor() && next == Step::Replicate)
 }
 
 fn add_work(report: &mut Convergence, goal: &str, work: &[OpenWork]) {

@@ -12,7 +12,7 @@ use trued_model::goal::{GoalState, GoalStatus, NO_DATA_CODE};
 use trued_model::revision::{DefinitionFiles, RevisionFiles};
 use trued_revisions::pacing::Pacing;
 
-use crate::reconciliation::loaded_goals::is_file_of;
+use crate::loaded_goals::is_file_of;
 use crate::state::Admin;
 
 /// A goal that still runs this often is not reported as slowed, whatever its schedule.

@@ -1,15 +1,15 @@
 //! Read-only operations for working on goals: run or explain a query, and list past evaluations.
 
 use crate::error::AdminError;
+use crate::loaded_goals::{find_goal, find_goal_status, fresh_definitions};
 use crate::pagination::truncate_page;
-use crate::reconciliation::loaded_goals::{find_goal, find_goal_status, fresh_definitions};
 use crate::state::Admin;
 use std::path::Path;
 use std::time::Duration;
 use trued_api_types::{
     DEFAULT_QUERY_ROWS, GoalHistory, GoalPlan, HistoryQuery, QueryRequest, ViewList,
 };
-use trued_db::goals;
+use trued_db::reconcile::goals;
 use trued_goals::lint;
 use trued_model::goal::GoalStatus;
 use trued_model::query::QueryResult;

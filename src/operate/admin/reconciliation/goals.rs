@@ -1,11 +1,11 @@
 //! Operations that list, show, run, check and evaluate goals.
 
 use crate::error::AdminError;
-use crate::names;
-use crate::reconciliation::goal_status::{goal_summary, origin, slowed_goals};
-use crate::reconciliation::loaded_goals::{
+use crate::loaded_goals::{
     evaluator, find_goal, fresh_definitions, goal_not_found, header_values, is_file_of, parse_error,
 };
+use crate::names;
+use crate::reconciliation::goal_status::{goal_summary, origin, slowed_goals};
 use crate::state::{Admin, UnappliedEdit};
 use std::path::Path;
 use std::sync::Arc;
@@ -14,8 +14,8 @@ use trued_api_types::{
     CheckGoalRequest, CheckGoalResponse, EvaluateGoalsRequest, EvaluateGoalsResponse, GoalDetails,
     GoalList, GoalRun, GoalRunQuery,
 };
-use trued_db::exceptions;
-use trued_db::{goals, programs};
+use trued_db::policy::exceptions;
+use trued_db::reconcile::{goals, programs};
 use trued_goals::library::{self, CheckedGoal};
 use trued_goals::session::GoalEvaluator;
 use trued_goals::{Budget, Goal, lint};

@@ -3,63 +3,20 @@
 
 use crate::error::{AdminError, check_role};
 use crate::fleet::drains;
+use crate::loaded_goals::sync_files;
+use crate::lookup::find_revision;
 use crate::names;
-use crate::reconciliation::loaded_goals::sync_files;
-use crate::reconciliation::revisions::find_revision;
 use crate::state::Admin;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
-use tokio::sync::{Semaphore, SemaphorePermit};
 use trued_api_types::{ChangeSource, PlanRequest, PlanResponse};
-use trued_db::{fileservers, fleet_settings, revisions};
+use trued_db::policy::fleet_settings;
+use trued_db::reconcile::revisions;
+use trued_db::topology::fileservers;
 use trued_model::operator::{Operator, OperatorRole};
 use trued_model::revision::{ChangeReview, DefinitionFiles};
 use trued_model::simulation::{Scenario, SimulationError, SimulationReport, resolve_places};
 use trued_revisions::{Definitions, Proposal};
-
-const MAX_CONCURRENT_REVIEWS: usize = 2;
-
-/// Longer than a simulation, so that a plan outlasts the one that it waits for.
-const SLOT_TIMEOUT: Duration = Duration::from_mins(3);
-
-/// Limits concurrent reviews and simulations, which run whole goal queries on the live database.
-///
-/// Changes have their own slots, so that plans, which any viewer may start, cannot delay them.
-#[derive(Debug)]
-pub struct ReviewSlots {
-    plans: Semaphore,
-    changes: Semaphore,
-}
-
-impl Default for ReviewSlots {
-    fn default() -> Self {
-        Self {
-            plans: Semaphore::new(MAX_CONCURRENT_REVIEWS),
-            changes: Semaphore::new(MAX_CONCURRENT_REVIEWS),
-        }
-    }
-}
-
-impl ReviewSlots {
-    pub(crate) async fn for_plan(&self) -> Result<SemaphorePermit<'_>, AdminError> {
-        acquire(&self.plans).await.ok_or_else(|| busy("plans and queries are running"))
-    }
-
-    /// Waits for a slot to review and simulate an operator's change.
-    pub(crate) async fn for_change(&self) -> Result<SemaphorePermit<'_>, AdminError> {
-        acquire(&self.changes).await.ok_or_else(|| busy("changes are being reviewed"))
-    }
-}
-
-/// Waits for a slot, in order of arrival.
-async fn acquire(slots: &Semaphore) -> Option<SemaphorePermit<'_>> {
-    tokio::time::timeout(SLOT_TIMEOUT, slots.acquire()).await.ok()?.ok()
-}
-
-fn busy(what: &str) -> AdminError {
-    AdminError::unavailable(format!("too many {what}")).hint("try again in a few minutes")
-}
 
 /// Reviews a change and simulates the repairs that would follow. Changes nothing.
 ///

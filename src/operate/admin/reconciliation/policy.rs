@@ -1,8 +1,8 @@
 //! The operation that lists the values in force.
 
 use crate::error::AdminError;
-use crate::reconciliation::limits;
-use crate::reconciliation::loaded_goals::fresh_definitions;
+use crate::limits;
+use crate::loaded_goals::fresh_definitions;
 use crate::state::Admin;
 use trued_api_types::PolicyValues;
 use trued_model::revision::PolicyValue;

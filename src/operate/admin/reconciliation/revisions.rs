@@ -4,18 +4,20 @@
 //! number. A request that is repeated, or whose client disconnects, therefore applies at most once.
 
 use crate::error::{AdminError, check_role};
+use crate::loaded_goals::sync_files;
+use crate::lookup::find_revision;
 use crate::pagination::truncate_page;
-use crate::reconciliation::loaded_goals::sync_files;
 use crate::reconciliation::{plans, undo};
 use crate::state::Admin;
 use crate::validate::reason;
 use trued_api_types::{
     ApplyRequest, ApplyResponse, ChangeSource, HistoryQuery, RevisionDetails, RevisionList,
 };
-use trued_db::{fleet_settings, revisions};
+use trued_db::policy::fleet_settings;
+use trued_db::reconcile::revisions;
 use trued_model::humanize::format_list_with;
 use trued_model::operator::{Operator, OperatorRole};
-use trued_model::revision::{ChangeReview, Revision, RevisionFiles};
+use trued_model::revision::{ChangeReview, RevisionFiles};
 use trued_revisions::{ApplyError, Author, check_confirmation};
 
 /// Maximum number of errors or reasons in a message; the rest are counted.
@@ -99,7 +101,7 @@ fn check_requirements(
     let message = format_list_with(&review.requirements(), MAX_ERRORS, "; ");
     if review.needs_admin() && !operator.has_role(OperatorRole::Admin) {
         let hint = format!("nothing was changed; {} has the role {}", operator.name, operator.role);
-        return Err(AdminError::forbidden(message).hint(hint));
+        return Err(AdminError::needs_admin(message).hint(hint));
     }
     let is_accepted = review.risks.iter().all(|risk| request.accept.contains(&risk.kind));
     if is_accepted && check_confirmation(review.confirmation, request.confirm).is_ok() {
@@ -115,7 +117,8 @@ fn check_emergency(operator: &Operator, source: &ChangeSource) -> Result<(), Adm
         return Err(AdminError::bad_request("only a rollback can skip the simulation"));
     }
     check_role(operator, OperatorRole::Admin).map_err(|problem| {
-        problem.hint("roll back without --emergency; `trued exception pause` stops a goal at once")
+        AdminError::needs_admin(problem.message)
+            .hint("roll back without --emergency; `trued exception pause` stops a goal at once")
     })
 }
 
@@ -125,7 +128,7 @@ fn check_after_rebuild(operator: &Operator, source: &ChangeSource) -> Result<(),
     const HINT: &str = "the database was rebuilt: an admin must run `trued apply DIR`, or \
                         `trued apply --builtin` if the fleet had no goals of its own";
     if !operator.has_role(OperatorRole::Admin) {
-        return Err(AdminError::forbidden("a change after a rebuild needs an admin").hint(HINT));
+        return Err(AdminError::needs_admin("a change after a rebuild needs an admin").hint(HINT));
     }
     match source {
         ChangeSource::Files(_) => Ok(()),
@@ -172,11 +175,4 @@ pub async fn show(admin: &Admin, number: i64) -> Result<RevisionDetails, AdminEr
     };
     let changes = trued_revisions::changes(&before, &files);
     Ok(RevisionDetails { revision, files, changes })
-}
-
-pub(crate) async fn find_revision(admin: &Admin, number: i64) -> Result<Revision, AdminError> {
-    revisions::get(&admin.db, number).await?.ok_or_else(|| {
-        AdminError::not_found(format!("revision {number} not found"))
-            .hint("list revisions with `trued policy revisions`")
-    })
 }

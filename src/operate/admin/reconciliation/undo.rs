@@ -2,15 +2,17 @@
 
 use crate::change::Change;
 use crate::error::AdminError;
+use crate::loaded_goals::fresh_definitions;
 use crate::pagination::truncate_page;
-use crate::reconciliation::loaded_goals::fresh_definitions;
 use crate::state::Admin;
 use serde_json::json;
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use trued_api_types::{UndoGoalRequest, UndoGoalResponse};
-use trued_db::budgets::{self, DestructiveAction};
-use trued_db::{DatabaseError, repositories, route_leases};
+use trued_db::DatabaseError;
+use trued_db::reconcile::budgets::{self, DestructiveAction};
+use trued_db::storage::repositories;
 use trued_goals::overrides::effective_digest;
+use trued_model::audit::AuditAction;
 use trued_model::humanize::format_count;
 use trued_model::id::{FindingId, RepositoryId};
 use trued_model::operator::Operator;
@@ -155,7 +157,7 @@ pub async fn undo(
     let mut response =
         UndoGoalResponse { next, earlier: earlier.len() as u64, ..UndoGoalResponse::default() };
     let change = Change::new(&admin.db, &operator.name, reason.as_deref(), dry_run);
-    let mut undo = GoalUndo { admin, change, goal: &goal, undeleted: BTreeMap::new() };
+    let mut undo = GoalUndo { admin, change, goal: &goal, undeleted: BTreeSet::new() };
     // Newest first, so that a repository that was changed repeatedly ends in its original state.
     while let Some(action) = selected.pop() {
         let obstacle = match assess(&action) {
@@ -180,11 +182,6 @@ pub async fn undo(
     }
 
     response.changed = !dry_run && response.reversed > 0;
-    if response.changed {
-        for repository in undo.undeleted.into_values() {
-            route_leases::wait_for_outdated(&admin.db, repository).await;
-        }
-    }
     response.message = lines.join("\n");
     Ok(response)
 }
@@ -230,7 +227,7 @@ struct GoalUndo<'a> {
     change: Change,
     goal: &'a str,
     /// By name, which lets a dry run predict that a name will be taken.
-    undeleted: BTreeMap<String, RepositoryId>,
+    undeleted: BTreeSet<String>,
 }
 
 impl GoalUndo<'_> {
@@ -241,10 +238,10 @@ impl GoalUndo<'_> {
             ReversalKind::RestoreFactor { .. } if dry_run => {}
             ReversalKind::RestoreFactor { current, previous } => {
                 let detail = json!({ "was": current, "is": previous, "undoes": self.goal });
-                let db = self.change.audited("repo.set-replicas", name, detail);
+                let db = self.change.audited(AuditAction::RepoSetReplicas, name, detail);
                 repositories::set_replication_factor(&db, id, previous).await?;
             }
-            ReversalKind::Undelete if self.undeleted.contains_key(name) => {
+            ReversalKind::Undelete if self.undeleted.contains(name) => {
                 return Err(DatabaseError::Rejected("a newer repository gets its name".to_owned()));
             }
             ReversalKind::Undelete => {
@@ -252,11 +249,11 @@ impl GoalUndo<'_> {
                     repositories::check_undelete(&self.admin.db, id, name).await?;
                 } else {
                     let detail = json!({ "id": id, "was": name, "undoes": self.goal });
-                    let db = self.change.audited("repo.undelete", name, detail);
+                    let db = self.change.audited(AuditAction::RepoUndelete, name, detail);
                     repositories::undelete(&db, id, name).await?;
                     self.admin.storage.deliver_removal_markers(id).await;
                 }
-                self.undeleted.insert(name.clone(), id);
+                self.undeleted.insert(name.clone());
             }
         }
         Ok(())

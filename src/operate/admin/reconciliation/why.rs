@@ -3,17 +3,17 @@
 use crate::content::repositories;
 use crate::error::{AdminError, did_you_mean};
 use crate::fleet::{drains, fileservers};
+use crate::loaded_goals::fresh_definitions;
 use crate::lookup::{find_fileserver, find_fileserver_by_id, find_repository, look_up_repository};
 use crate::pagination::truncate_page;
 use crate::reconciliation::goal_status::find_pause;
-use crate::reconciliation::loaded_goals::fresh_definitions;
 use crate::state::Admin;
 use std::sync::Arc;
 use trued_api_types::{SubjectGoalResult, SubjectQuery, SubjectReport};
-use trued_db::exceptions;
-use trued_db::goals;
+use trued_db::policy::{exceptions, storage_limits};
+use trued_db::reconcile::goals;
+use trued_db::report::rows::BacklogRow;
 use trued_db::report::{TimelineSubject, keyed, timeline};
-use trued_db::storage_limits;
 use trued_goals::schedule::Timetable;
 use trued_model::Timestamp;
 use trued_model::exception::Exception;
@@ -21,7 +21,6 @@ use trued_model::finding::Subject;
 use trued_model::fleet::{Fileserver, Repository};
 use trued_model::goal::{GoalState, GoalStatus};
 use trued_model::published::owner_of;
-use trued_model::report::BacklogRow;
 use trued_model::storage_limit::REFUSES_GROWTH;
 use trued_revisions::Definitions;
 
@@ -67,7 +66,9 @@ pub async fn show(admin: &Admin, query: SubjectQuery) -> Result<SubjectReport, A
         None => Vec::new(),
     };
     let created_at = match resolved.repository() {
-        Some(repository) => trued_db::repositories::created_at(&admin.db, repository.id).await?,
+        Some(repository) => {
+            trued_db::storage::repositories::created_at(&admin.db, repository.id).await?
+        }
         None => None,
     };
     let now = admin.db.now().await?;
@@ -125,7 +126,9 @@ async fn key_report(admin: &Admin, key: &Subject) -> Result<SubjectReport, Admin
     if open.is_empty() && attempts.is_empty() && closed.is_empty() {
         let problem =
             AdminError::not_found(format!("no goal has reported a finding for {subject:?}"));
-        return Err(problem.hint("`trued goal run NAME` lists the keys that a goal returns"));
+        return Err(
+            problem.hint("`trued goal evaluate --dry-run NAME` lists the keys that a goal returns")
+        );
     }
     let definitions = fresh_definitions(admin).await?;
     let is_about_keys =
@@ -277,7 +280,7 @@ async fn resolve(admin: &Admin, text: &str) -> Result<ResolvedSubject, AdminErro
     if let Some(repository) = look_up_repository(admin, text).await? {
         return Ok(ResolvedSubject::Repository(repository));
     }
-    let all = trued_db::fileservers::all(&admin.db).await?;
+    let all = trued_db::topology::fileservers::all(&admin.db).await?;
     if let Some(server) = all.iter().find(|server| server.name == text) {
         return Ok(ResolvedSubject::Fileserver(server.clone()));
     }

@@ -1,24 +1,23 @@
 //! Operations for bulk actions on the backlog, attempts and repairs.
 
-use crate::change::{Change, changed};
 use crate::error::{AdminError, check_role, did_you_mean};
+use crate::limits;
+use crate::loaded_goals::fresh_definitions;
 use crate::pagination::truncate_page;
 use crate::reconciliation::backlog::{database_filter, ensure_goal_exists, parse_cursor};
-use crate::reconciliation::limits;
-use crate::reconciliation::loaded_goals::fresh_definitions;
 use crate::state::Admin;
 use crate::validate::{duration_within, reason};
 use std::time::Duration;
 use trued_api_types::{
     AttemptList, AttemptQuery, BacklogIds, BacklogQuery, BulkActionRequest, BulkActionResponse,
-    CancelAttemptRequest, ChangeResponse, FindingDetails, FinishedAttemptList, HistoryQuery,
-    RepairDetails, RepairList,
+    FindingDetails, FinishedAttemptList, HistoryQuery, RepairDetails, RepairList,
 };
-use trued_db::findings::{self, ActionContext};
-use trued_db::{attempts, report};
+use trued_db::reconcile::attempts;
+use trued_db::reconcile::findings::{self, ActionContext};
+use trued_db::report;
 use trued_goals::contract::MAX_PRIORITY;
 use trued_model::goal::SubjectKind;
-use trued_model::id::{AttemptId, FindingId};
+use trued_model::id::FindingId;
 use trued_model::operator::{Operator, OperatorRole};
 use trued_planner::Repair;
 
@@ -37,8 +36,6 @@ const DEFAULT_CANCEL_DELAY: Duration = Duration::from_hours(1);
 const MAX_CANCEL_DELAY: Duration = Duration::from_hours(30 * 24);
 /// A longer delay needs an admin, because it can stop healing or backups as a pause does.
 const MAX_OPERATOR_DELAY: Duration = Duration::from_hours(24);
-/// Delay after an operator cancels a single attempt. Leaves time to postpone the finding further.
-const ATTEMPT_CANCEL_DELAY: Duration = Duration::from_mins(1);
 
 /// Lists the IDs of matching findings, paginated with `after`.
 pub async fn ids(admin: &Admin, query: BacklogQuery) -> Result<BacklogIds, AdminError> {
@@ -160,28 +157,6 @@ pub async fn ended(admin: &Admin, query: HistoryQuery) -> Result<FinishedAttempt
     Ok(FinishedAttemptList { now: admin.db.now().await?, attempts, next })
 }
 
-/// Cancels an attempt and delays its finding by one minute.
-pub async fn cancel_attempt(
-    admin: &Admin,
-    operator: Operator,
-    id: i64,
-    request: CancelAttemptRequest,
-) -> Result<ChangeResponse, AdminError> {
-    let by = ActionContext { name: &operator.name, reason: reason(&request.reason)?, filter: "" };
-    let change = Change::new(&admin.db, &operator.name, Some(by.reason), request.dry_run);
-    let preview = format!("attempt {id} would be cancelled");
-    let write = async {
-        if attempts::cancel_one(&admin.db, AttemptId(id), ATTEMPT_CANCEL_DELAY, by).await? {
-            let message =
-                format!("attempt {id} is cancelled; its worker stops at the next lease renewal");
-            return Ok(changed(message));
-        }
-        Err(AdminError::not_found(format!("attempt {id} is not queued or running"))
-            .hint("list attempts with `trued attempts`"))
-    };
-    change.apply(preview, write).await
-}
-
 /// Lists all repairs with their effective limits.
 pub async fn repairs(admin: &Admin) -> Result<RepairList, AdminError> {
     let definitions = fresh_definitions(admin).await?;
@@ -229,7 +204,8 @@ pub async fn repair(admin: &Admin, name: String) -> Result<RepairDetails, AdminE
     let found = list.repairs.into_iter().find(|row| row.name == name);
     found.ok_or_else(|| {
         let problem = AdminError::not_found(format!("repair {name} not found"));
-        problem
-            .hint(suggestion.unwrap_or_else(|| "list repairs with `trued repair list`".to_owned()))
+        problem.hint(
+            suggestion.unwrap_or_else(|| "list repairs with `trued policy repairs`".to_owned()),
+        )
     })
 }

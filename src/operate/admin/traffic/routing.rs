@@ -12,12 +12,13 @@ use std::time::Duration;
 use trued_api_types::{
     ExplainRouteQuery, RouteExplanation, RouteOverrideRequest, RouteOverrideResponse,
 };
-use trued_db::routing::{self, Route};
-use trued_db::routing_rules;
-use trued_db::secrets::{self, Secret};
+use trued_db::access::secrets::{self, Secret};
+use trued_db::policy::routing_rules;
+use trued_db::serving::routing::{self, Route};
+use trued_model::audit::AuditAction;
 use trued_model::client::Client;
-use trued_model::git_token::ANONYMOUS_USER;
 use trued_model::operator::Operator;
+use trued_model::permissions::ANONYMOUS_USER;
 use trued_model::route_override::RouteOverride;
 use trued_model::routing_rules::{Reader, Resolution, RuleSet};
 
@@ -35,7 +36,7 @@ pub async fn explain(
             .hint("replace them with `trued policy set --file routing.rules=FILE`")
     })?;
     let attributes = routing_rules::attributes(&admin.db).await?;
-    let sources = routing_rules::sources(&route.replicas, &attributes);
+    let sources = routing::sources(&route.replicas, &attributes);
 
     let user = query.user.as_deref().unwrap_or(ANONYMOUS_USER);
     // Routers truncate user names.
@@ -67,7 +68,7 @@ pub async fn issue_override(
     let fileserver = find_fileserver(admin, &request.fileserver).await?.name;
     if !replicas.iter().any(|replica| replica.endpoint.name == fileserver) {
         return Err(AdminError::refused(format!("{fileserver} has no in-sync replica of {name}"))
-            .hint(format!("`trued route explain {name}` lists the replicas")));
+            .hint(format!("`trued repo route {name}` lists the replicas")));
     }
 
     let expires_at = admin.db.now().await? + lifetime;
@@ -76,7 +77,7 @@ pub async fn issue_override(
         let key =
             secrets::ensure(&admin.db, Secret::RouteOverride, secret::random_bytes()?).await?;
         let detail = json!({ "fileserver": fileserver, "until": expires_at });
-        change.record("route.override", &name, detail).await?;
+        change.record(AuditAction::RouteOverride, &name, detail).await?;
         Ok(RouteOverride { repository: id, fileserver: fileserver.clone(), expires_at }.sign(&key))
     };
     let token = change.unless_dry_run(sign).await?;

@@ -6,11 +6,11 @@ use crate::state::Admin;
 use crate::validate::positive_duration;
 use std::time::Duration;
 use trued_api_types::{TopQuery, TrafficReport};
+use trued_db::report::rows::{TrafficEntry, TrafficGroup, TrafficSort};
 use trued_db::report::traffic::{self, TrafficFilter};
-use trued_db::repositories;
+use trued_db::storage::repositories;
 use trued_model::Millis;
 use trued_model::id::RepositoryId;
-use trued_model::report::{TrafficEntry, TrafficGroup, TrafficSort};
 use trued_model::traffic::TrafficTotals;
 
 const MINUTE: Duration = Duration::from_mins(1);

@@ -7,7 +7,9 @@ use crate::state::Admin;
 use crate::validate::reason;
 use serde_json::json;
 use trued_api_types::{ChangeResponse, UnsubscribeWebhookRequest};
-use trued_db::webhook_events;
+use trued_db::webhook_events::subscriptions;
+use trued_model::audit::AuditAction;
+use trued_model::event::EventQueue;
 use trued_model::operator::Operator;
 
 /// Stops recording the kinds of event that no controller delivers to a webhook, and deletes the
@@ -22,15 +24,15 @@ pub async fn unsubscribe(
     let mut is_active = false;
     let mut abandoned = Vec::new();
     let mut undelivered = 0;
-    for kind in webhook_events::KINDS {
-        let status = webhook_events::status(&admin.db, name, kind).await?;
+    for &queue in EventQueue::ALL {
+        let status = subscriptions::status(&admin.db, name, queue).await?;
         if !status.subscribed && status.undelivered == 0 {
             continue;
         }
         if status.active {
             is_active = true;
         } else {
-            abandoned.push(kind);
+            abandoned.push(queue);
             undelivered += status.undelivered;
         }
     }
@@ -49,9 +51,9 @@ pub async fn unsubscribe(
     let preview = describe("would be");
     let write = async {
         let detail = json!({ "undelivered": undelivered });
-        let db = change.audited("webhook.unsubscribe", name, detail);
-        for &kind in &abandoned {
-            webhook_events::unsubscribe(&db, name, kind).await?;
+        let db = change.audited(AuditAction::WebhookUnsubscribe, name, detail);
+        for &queue in &abandoned {
+            subscriptions::unsubscribe(&db, name, queue).await?;
         }
         Ok(changed(describe("is")))
     };

@@ -11,7 +11,8 @@ use axum::{Extension, Form};
 use serde::Deserialize;
 use std::time::Duration;
 use trued_admin::access::secret;
-use trued_db::tokens;
+use trued_db::access::{sessions, tokens};
+use trued_model::token::{TokenKind, digest};
 
 /// Response extension that marks the redirect after a failed login.
 #[derive(Debug, Clone, Copy)]
@@ -68,20 +69,18 @@ pub async fn log_in(
     Form(form): Form<LoginForm>,
 ) -> Result<Response, ApiError> {
     let next = safe_redirect_target(&form.next);
-    let holder = match secret::hash(form.token.trim()) {
-        Some(hash) => tokens::authenticate(&api.admin.db, &hash).await?,
+    let token_hash = match TokenKind::Api.hash(form.token.trim()) {
+        Some(hash) => tokens::authenticate_operator(&api.admin.db, &hash).await?.map(|_| hash),
         None => None,
     };
-    let Some(holder) = holder else {
+    let Some(token_hash) = token_hash else {
         let next = percent_encoding::utf8_percent_encode(next, percent_encoding::NON_ALPHANUMERIC);
         let retry = Redirect::to(&format!("/login?failed=1&next={next}"));
         return Ok((Extension(LoginFailed), retry).into_response());
     };
 
     let cookie = secret::generate()?;
-    let hash = secret::hash(&cookie)
-        .ok_or_else(|| ApiError::failed("generated session cookie is malformed"))?;
-    tokens::create_session(&api.admin.db, &holder.name, &hash, SESSION_TTL).await?;
+    sessions::create(&api.admin.db, &token_hash, &digest(&cookie), SESSION_TTL).await?;
     Ok((set_cookie_header(api.auth, &cookie, SESSION_TTL), Redirect::to(next)).into_response())
 }
 
@@ -90,8 +89,8 @@ pub async fn log_out(
     State(api): State<ApiState>,
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
-    if let Some(hash) = session_cookie(&headers).and_then(secret::hash) {
-        tokens::delete_session(&api.admin.db, &hash).await?;
+    if let Some(hash) = session_cookie(&headers).map(digest) {
+        sessions::delete(&api.admin.db, &hash).await?;
     }
     Ok((set_cookie_header(api.auth, "", Duration::ZERO), Redirect::to("/login")).into_response())
 }

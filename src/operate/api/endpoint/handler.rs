@@ -77,4 +77,6 @@ signatures! {
     // For an operation that the CLI also runs directly on the database, where there is no `Admin`.
     Offline [Parameter = ()] fn(&'a Database, Operator, O::Request) =
         |admin, call| (&admin.db, call.operator, call.request);
+    OfflineWithBoth [] fn(&'a Database, Operator, O::Parameter, O::Request) =
+        |admin, call| (&admin.db, call.operator, call.parameter, call.request);
 }

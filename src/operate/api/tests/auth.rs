@@ -4,12 +4,14 @@
 mod audited;
 mod roles;
 mod single_sign_on;
+mod token_kinds;
 
 use super::*;
 use axum::response::Response;
 use trued_api_types::operation::{Method, Route};
-use trued_db::credentials::{self, TokenKind};
+use trued_db::access::tokens;
 use trued_model::operator::OperatorRole;
+use trued_model::token::TokenKind;
 use trued_model::{Millis, Timestamp};
 
 /// Returns a non-loopback peer address.
@@ -98,7 +100,7 @@ async fn slow_request_changes_nothing_after_its_token_is_revoked() {
     let db = fixture.api.admin.db.clone();
     // The body is first polled once the request is authenticated.
     let body = futures::stream::once(async move {
-        credentials::revoke(&db, TokenKind::Api, "leaving").await.unwrap();
+        tokens::revoke(&db, TokenKind::Api, "leaving").await.unwrap();
         tokio::time::sleep(std::time::Duration::from_secs(1)).await;
         let payload = json!({ "name": "backdoor", "role": "admin", "reason": "a test" });
         Ok::<_, std::io::Error>(payload.to_string())
@@ -164,8 +166,6 @@ fn viewers_cannot_mutate_and_only_admins_manage_credentials() {
         "/repositories/{name}/purge-unreachable",
         "/repositories/{name}/purge-lfs",
         "/repositories/{name}/forks",
-        "/git-tokens",
-        "/join-tokens",
         "/ssh-keys",
         "/branch-rules",
         "/components",
@@ -228,39 +228,39 @@ async fn ssh_key_belongs_to_one_user_until_removed() {
 
 #[tokio::test]
 async fn git_token_is_valid_until_revoked_and_grants_no_api_access() {
-    const PATH: &str = "/api/v1/git-tokens";
+    const PATH: &str = "/api/v1/tokens";
     let fixture = fixture().await;
     for invalid in [
-        json!({ "name": "ci" }),
-        json!({ "name": "ci", "read": ["team/"] }),
-        json!({ "name": "ci", "read": ["**"], "user": "anonymous" }),
-        json!({ "name": "ci", "read": ["**"], "ttl_ms": 0 }),
+        json!({ "name": "ci", "kind": "git" }),
+        json!({ "name": "ci", "kind": "git", "read": ["team/"] }),
+        json!({ "name": "ci", "kind": "git", "read": ["**"], "user": "anonymous" }),
+        json!({ "name": "ci", "kind": "git", "read": ["**"], "ttl_ms": 0 }),
     ] {
         let (status, response) = fixture.send("POST", PATH, Some(invalid)).await;
         assert_eq!(status, StatusCode::BAD_REQUEST, "{response}");
     }
-    let preview = json!({ "name": "ci", "read": ["**"], "dry_run": true });
+    let preview = json!({ "name": "ci", "kind": "git", "read": ["**"], "dry_run": true });
     assert_eq!(fixture.send("POST", PATH, Some(preview)).await.1["token"], Value::Null);
-    let request = json!({ "name": "ci", "user": "ann", "write": ["team/*"] });
+    let request = json!({ "name": "ci", "kind": "git", "user": "ann", "write": ["team/*"] });
     let (_, created) = fixture.send("POST", PATH, Some(request.clone())).await;
     let secret = created["token"].as_str().unwrap();
     let db = fixture.scratch.database();
-    let hash = trued_model::git_token::hash(secret).unwrap();
-    let valid = trued_db::git_tokens::authenticate(db, &hash).await.unwrap();
+    let hash = TokenKind::Git.hash(secret).unwrap();
+    let valid = tokens::authenticate_git(db, &hash).await.unwrap();
     assert_eq!(valid.unwrap().user_name, "ann");
 
     let (_, list) = fixture.send("GET", PATH, None).await;
-    assert_eq!(list["tokens"][0]["write"], json!(["team/*"]));
+    assert_eq!(list["tokens"][0]["scope"]["write"], json!(["team/*"]));
     let bearer = format!("Bearer {secret}");
     let response = fixture.send_remote("GET", PATH, &[("authorization", &bearer)], "").await;
     assert_eq!(response.status(), StatusCode::UNAUTHORIZED);
 
     for changed in [true, false] {
         let revoke = Some(json!({ "reason": "leaked" }));
-        let (_, response) = fixture.send("POST", "/api/v1/git-tokens/ci/revoke", revoke).await;
+        let (_, response) = fixture.send("POST", "/api/v1/tokens/ci/revoke", revoke).await;
         assert_eq!(response["changed"], changed);
     }
-    assert_eq!(trued_db::git_tokens::authenticate(db, &hash).await.unwrap(), None);
+    assert_eq!(tokens::authenticate_git(db, &hash).await.unwrap(), None);
     let (status, response) = fixture.send("POST", PATH, Some(request)).await;
     assert!(status.is_client_error() && response.to_string().contains("already used"));
     let (_, audit) = fixture.send("GET", "/api/v1/audit?subject=ci", None).await;

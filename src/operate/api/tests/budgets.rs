@@ -7,8 +7,9 @@ use serde_json::json;
 use trued_admin::error::ErrorKind;
 use trued_admin::reconciliation::revisions::apply;
 use trued_api_types::{ApplyRequest, ChangeSource};
+use trued_db::reconcile::revisions;
+use trued_db::storage::repositories;
 use trued_db::testing::query;
-use trued_db::{repositories, revisions};
 use trued_model::id::RepositoryId;
 use trued_model::operator::{Operator, OperatorRole};
 
@@ -22,9 +23,7 @@ SELECT id AS repository_id, 2 AS desired_replicas FROM repositories WHERE replic
 /// Creates a repository with three replicas and installs [`LOWERING_GOAL`].
 async fn seed(fixture: &mut ApiFixture) -> RepositoryId {
     fixture.add_fileservers(3).await;
-    let plan = fixture.plan("a").await;
-    let finish = format!("/api/v1/imports/{}/finish", plan.id);
-    fixture.send("POST", &finish, Some(ApiFixture::receipts(&plan, &[7, 7, 7]))).await;
+    let plan = fixture.add_repository("a", 3).await;
     fixture.install(&[("two-suffice", LOWERING_GOAL)]).await;
     plan.id
 }
@@ -43,7 +42,7 @@ async fn shortening_retention_needs_an_admin_and_a_confirmation() {
     };
 
     let error = set(OperatorRole::Operator, Some(0)).await.unwrap_err();
-    assert!(matches!(error.kind, ErrorKind::Forbidden), "{error:?}");
+    assert!(matches!(error.kind, ErrorKind::NeedsAdmin), "{error:?}");
     for confirm in [None, Some(1_000)] {
         let error = set(OperatorRole::Admin, confirm).await.unwrap_err();
         assert!(matches!(error.kind, ErrorKind::Unsafe), "{error:?}");
@@ -174,8 +173,9 @@ async fn undo_undeletes_under_the_last_name_and_counts_what_it_cannot() {
         fixture.send("POST", "/api/v1/goals/gone/undo", Some(request)).await.1
     };
 
-    let table = trued_db::history::HistoryTable::DestructiveActions;
-    let expired = trued_db::history::expire(db, table, db.now().await.unwrap(), 10).await;
+    let table = trued_db::reconcile::history::HistoryTable::DestructiveActions;
+    let expired =
+        trued_db::reconcile::history::expire(db, table, db.now().await.unwrap(), 10).await;
     assert_eq!(expired.unwrap(), 0, "the record lasts as long as the removal");
 
     query(db, "UPDATE replicas SET in_sync = FALSE").execute().await.unwrap();

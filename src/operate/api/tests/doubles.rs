@@ -4,17 +4,28 @@ use futures::future::BoxFuture;
 use std::sync::Arc;
 use trued_admin::Simulator;
 use trued_admin::storage::{ForkOrder, RefOutcome, Storage};
+use trued_db::Database;
 use trued_goals::{Goal, SqlEngine};
 use trued_model::Timestamp;
 use trued_model::fleet::{Fileserver, Repository};
+use trued_model::grant::Role;
 use trued_model::id::{FileserverId, RepositoryId};
+use trued_model::placement::Placement;
 use trued_model::push::{RefListing, RefUpdateError, UndoError, UndoOrder, UndoPlan};
 use trued_model::simulation::{Scenario, SimulationError, SimulationReport};
 use trued_model::wire::content::{Answer, Commit, ContentQuery, Identity, Paged, RefEntry};
 use trued_model::wire::push::{RefCommand, RefName};
+use trued_replication::creation::RepositoryCreator;
 use trued_replication::creation::fork::ForkError;
 use trued_revisions::{ActiveDefinitions, Definitions};
+use trued_rpc::AgentClient;
 use trued_runtime::body::ByteStream;
+use trued_testkit::mtls::credentials;
+
+pub(super) fn creator(db: Database, placement: Arc<dyn Placement>) -> Arc<RepositoryCreator> {
+    let agents = AgentClient::new(&credentials("c-1", Role::Controller, 201)).unwrap();
+    Arc::new(RepositoryCreator::for_operators(db, agents, placement))
+}
 
 /// Returns the built-in repairs with only these goals. They never change.
 pub(super) fn fixed_goals(goals: &[&Goal]) -> ActiveDefinitions {

@@ -5,7 +5,8 @@ use crate::tests::doubles::fixed_goals;
 use axum::http::StatusCode;
 use serde_json::{Value, json};
 use std::time::Duration;
-use trued_db::{goals, repositories};
+use trued_db::reconcile::goals;
+use trued_db::storage::repositories;
 use trued_model::Timestamp;
 
 pub(super) const RUNNING_GOAL: &str = "\
@@ -18,16 +19,15 @@ SELECT id AS repository_id, 'few' AS reason FROM repositories WHERE 0 + replicat
 ";
 
 pub(super) async fn fixtures() -> Vec<ApiFixture> {
-    trued_db::testing::scratch_databases().await.into_iter().map(fixture_on).collect()
+    let databases = trued_db::testing::scratch_databases().await;
+    futures::future::join_all(databases.into_iter().map(fixture_on)).await
 }
 
 /// Creates four ten-byte repositories with replication factors 2, 3, 3 and 4, and the running goal.
 pub(super) async fn seed_fleet(fixture: &mut ApiFixture) {
     fixture.add_fileservers(4).await;
     for (name, replication_factor) in [("a", 2), ("b", 3), ("c", 3), ("d", 4)] {
-        let plan = fixture.plan(name).await;
-        let finish = format!("/api/v1/imports/{}/finish", plan.id);
-        fixture.send("POST", &finish, Some(ApiFixture::receipts(&plan, &[7, 7, 7]))).await;
+        let plan = fixture.add_repository(name, 3).await;
         repositories::set_replication_factor(&fixture.api.admin.db, plan.id, replication_factor)
             .await
             .unwrap();
@@ -60,7 +60,8 @@ async fn run_resolves_repository_names() {
         assert_eq!(run["total"], json!(1), "{run}");
         let (_, why) = fixture.send("GET", "/api/v1/why?subject=copies-are-many", None).await;
         assert!(
-            why.to_string().contains("`trued goal run copies-are-many` lists its violations"),
+            why.to_string()
+                .contains("`trued goal evaluate --dry-run copies-are-many` lists its violations"),
             "{why}"
         );
         let (_, plan) = fixture.send("GET", "/api/v1/goals/copies-are-many/explain", None).await;

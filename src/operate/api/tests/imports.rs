@@ -1,102 +1,168 @@
-//! Tests planning, replanning and abandoning imports, and finishing them after a drain.
+//! Tests imports against fake agents.
 
-use super::{ApiFixture, CLIENT_KEY, assert_same_plan, fixture};
+use super::{ApiFixture, fixture, status};
+use axum::body::Bytes;
 use axum::http::StatusCode;
-use serde_json::json;
-use trued_api_types::ImportPlan;
+use axum::response::IntoResponse as _;
+use axum::routing::{post, put};
+use axum::{Json, Router};
+use serde_json::{Value, json};
+use tokio::task::JoinSet;
+use trued_db::Database;
+use trued_db::storage::repositories::find_import;
+use trued_db::testing::query;
+use trued_db::topology::fileservers;
+use trued_model::checksum::Checksum;
+use trued_model::wire::{ImportResponse, PackResponse, RpcErrorCode};
+use trued_model::{ByteSize, Timestamp};
+use trued_testkit::agent::{reject, start_fileserver};
 
-fn names(plan: &ImportPlan) -> Vec<&str> {
-    plan.replicas.iter().map(|replica| replica.to.name.as_str()).collect()
+use Agent::{Drained, Rejects, Writes};
+
+#[derive(Clone, Copy)]
+enum Agent {
+    /// Reports a checksum that consists of this byte.
+    Writes(u8),
+    Rejects(RpcErrorCode),
+    /// Is drained while it writes checksum 7.
+    Drained,
 }
 
-#[tokio::test]
-async fn replaces_full_fileservers_and_keeps_new_plan() {
-    let fixture = fixture().await;
-    fixture.add_fileservers(5).await;
-    let first = fixture.plan("a").await;
-    let replan = async |full: &[&str]| {
-        let payload = json!({
-            "name": "a", "object_format": "sha1", "replication_factor": 3,
-            "bytes": 10, "client_key": CLIENT_KEY, "full": full,
-        });
-        fixture.send("POST", "/api/v1/imports", Some(payload)).await
+fn routes(db: Database, number: u8, agent: Agent) -> Router {
+    let bytes = ByteSize::new(10);
+    let pack = move |body: Bytes| async move {
+        assert_eq!(body, "PACK");
+        match agent {
+            Rejects(code) => reject(code),
+            Writes(_) | Drained => Json(PackResponse { bytes, objects: 1 }).into_response(),
+        }
     };
-    let (status, plan) = replan(&names(&first)[..1]).await;
-    assert_eq!(status, StatusCode::OK, "{plan}");
-    let second: ImportPlan = serde_json::from_value(plan).unwrap();
-    assert_eq!(second.id, first.id);
-    assert_eq!(names(&second).len(), 3);
-    assert_eq!(names(&second)[..2], names(&first)[1..], "fileservers with free space are kept");
-    assert!(!names(&second).contains(&names(&first)[0]));
-    assert_same_plan(&fixture.plan("a").await, &second, "a later run");
-    let (status, problem) = replan(&["fs-1", "fs-2", "fs-3", "fs-4"]).await;
-    assert_eq!(status, StatusCode::CONFLICT, "{problem}");
-    assert_same_plan(&fixture.plan("a").await, &second, "a rejected request");
-    fixture.scratch.close().await;
+    let finish = move |_: Bytes| async move {
+        let sum = match agent {
+            Rejects(code) => return reject(code),
+            Writes(sum) => sum,
+            Drained => {
+                let sql = r"
+                    UPDATE fileservers
+                       SET intent = 'quiesce'
+                     WHERE name = $1";
+                query(&db, sql).bind(format!("fs-{number}")).execute().await.unwrap();
+                7
+            }
+        };
+        let checksum = Checksum { key: 1, sum: [sum; 32] };
+        Json(ImportResponse { checksum, bytes }).into_response()
+    };
+    Router::new()
+        .route("/v1/repositories/{id}/import/pack", put(pack))
+        .route("/v1/repositories/{id}/import", post(finish))
 }
 
-#[tokio::test]
-async fn audits_plan_and_abandon() {
+async fn fleet(agents: &[Agent]) -> (ApiFixture, JoinSet<()>) {
     let fixture = fixture().await;
-    fixture.add_fileservers(4).await;
-    let plan = fixture.plan("a").await;
-    fixture.plan("a").await;
-    let full = names(&plan)[0];
-    let payload = json!({
-        "name": "a", "object_format": "sha1", "replication_factor": 3,
-        "bytes": 10, "client_key": CLIENT_KEY, "full": [full],
-    });
-    fixture.send("POST", "/api/v1/imports", Some(payload)).await;
-    let abandon = format!("/api/v1/imports/{}/abandon", plan.id);
-    let (status, response) = fixture.send("POST", &abandon, Some(json!({}))).await;
-    assert_eq!(status, StatusCode::OK, "{response}");
-    let (_, audit) = fixture.send("GET", "/api/v1/audit?subject=a", None).await;
-    let actions: Vec<_> =
-        audit["changes"].as_array().unwrap().iter().map(|entry| entry["action"].clone()).collect();
-    let planned = "repo.plan-import";
-    let abandoned = "repo.abandon-import";
-    assert_eq!(actions, [abandoned, planned, planned], "a no-op is not audited: {audit}");
-    assert_eq!(audit["changes"][2]["detail"]["fileservers"].as_array().unwrap().len(), 3);
-    fixture.scratch.close().await;
-}
-
-#[tokio::test]
-async fn skips_fileserver_drained_after_planning() {
-    let fixture = fixture().await;
-    fixture.add_fileservers(5).await;
-    let quiesce = async |name: &str| {
-        let path = format!("/api/v1/fileservers/{name}/intent");
-        let (status, response) =
-            fixture.send("PUT", &path, Some(json!({ "intent": "quiesce" }))).await;
-        assert_eq!(status, StatusCode::OK, "{response}");
-    };
-    let finish = async |plan: &ImportPlan| {
-        let path = format!("/api/v1/imports/{}/finish", plan.id);
-        fixture.send("POST", &path, Some(ApiFixture::receipts(plan, &[7, 7, 7]))).await
-    };
-    let first = fixture.plan("a").await;
-    let other = fixture.plan("b").await;
-    quiesce(names(&first)[0]).await;
-    let (status, details) = finish(&first).await;
-    assert_eq!(status, StatusCode::OK, "{details}");
-    let replicas = details["replicas"].as_array().unwrap();
-    let on: Vec<_> =
-        replicas.iter().map(|replica| replica["fileserver"].as_str().unwrap()).collect();
-    assert!(
-        on.len() == 2 && !on.contains(&names(&first)[0]),
-        "the missing replica becomes a finding: {details}"
-    );
-    for name in names(&other) {
-        quiesce(name).await;
+    let db = &fixture.api.admin.db;
+    let mut running = JoinSet::new();
+    for (&agent, number) in agents.iter().zip(1..) {
+        let routes = routes(db.clone(), number, agent);
+        let id = start_fileserver(db, &mut running, number, routes).await;
+        let status = status(&format!("fs-{number}"), number);
+        fileservers::record_status(db, id, &status, Timestamp::from_millis(1)).await.unwrap();
     }
-    let (status, problem) = finish(&other).await;
-    assert_eq!(status, StatusCode::CONFLICT, "{problem}");
-    let message = problem["message"].as_str().unwrap();
-    assert!(
-        message.starts_with(
-            "cannot finish the import: only 0 of 2 required replicas have the same checksum: "
-        ) && message.contains(" is set to quiesce"),
-        "{message}"
-    );
-    fixture.scratch.close().await;
+    (fixture, running)
+}
+
+fn holders(result: &Value) -> Vec<&str> {
+    let replicas = result["repository"]["replicas"].as_array().into_iter().flatten();
+    replicas.map(|replica| replica["fileserver"].as_str().unwrap()).collect()
+}
+
+#[tokio::test]
+async fn import_is_placed_labelled_and_audited_once() {
+    let (fixture, _agents) = fleet(&[Writes(7); 4]).await;
+    let options = "labels=tier%3Dprod,old%3D&ignore_storage_limit=true&reason=moved";
+    let (_, result) = fixture.import("a/b", options, "PACK").await;
+    assert_eq!(holders(&result).len(), 3, "{result}");
+    let (_, details) = fixture.send("GET", "/api/v1/repositories/a%2Fb", None).await;
+    assert_eq!(details, result["repository"]);
+    assert_eq!(details["labels"], json!({ "tier": "prod", "old": "" }));
+    assert_eq!(fixture.import("a/b", options, "PACK").await.1["code"], "refused");
+
+    let (_, audit) = fixture.send("GET", "/api/v1/audit?subject=a/b", None).await;
+    let [entry] = audit["changes"].as_array().unwrap().as_slice() else { panic!("{audit}") };
+    assert_eq!(entry["reason"], "moved");
+    assert_eq!(entry["detail"]["ignore_storage_limit"], true);
+}
+
+#[tokio::test]
+async fn only_agreeing_replicas_on_serving_fileservers_count() {
+    for (agents, expected, text) in [
+        ([Writes(7), Writes(8), Writes(7)], vec!["fs-1", "fs-3"], ""),
+        ([Writes(7), Writes(8), Writes(9)], vec![], "1 of 3 replicas were created"),
+        ([Drained, Writes(7), Writes(7)], vec!["fs-2", "fs-3"], "it is set to quiesce"),
+        ([Drained, Drained, Writes(7)], vec![], "fs-2: it is set to quiesce"),
+    ] {
+        let (fixture, _agents) = fleet(&agents).await;
+        let (_, result) = fixture.import("a", "", "PACK").await;
+        assert_eq!(holders(&result), expected, "{result}");
+        assert!(result.to_string().contains(text), "{result}");
+    }
+}
+
+#[tokio::test]
+async fn repeated_import_keeps_its_id_and_factor_and_replaces_full_fileservers() {
+    let full = Rejects(RpcErrorCode::DiskFull);
+    let (fixture, _agents) = fleet(&[full, full, Writes(7), Writes(7), Writes(7)]).await;
+    let id = fixture.begin_import("a").await.id;
+    assert_eq!(fixture.import("a", "", "PACK").await.1["code"], "replanned");
+    let (_, result) = fixture.import("a", "replication_factor=4", "PACK").await;
+    assert_eq!(holders(&result), ["fs-3", "fs-4", "fs-5"], "{result}");
+    assert_eq!(result["repository"]["id"], id.0);
+    assert_eq!(result["replication_factor"], 3);
+}
+
+#[tokio::test]
+async fn failed_import_is_abandoned_only_if_it_is_not_worth_resuming() {
+    use RpcErrorCode::{BadRequest, DatabaseBehind, DiskFull, Exists, Failed};
+    for (codes, text, is_kept) in [
+        ([DiskFull, Failed], "free space", true),
+        ([Failed, Failed], "to resume", true),
+        ([BadRequest, BadRequest], "bad-request", false),
+        ([Exists, Failed], "replanned", false),
+        // These may be a repository that a restored database has lost.
+        ([Exists, Exists], "/abandon", true),
+        ([Exists, DatabaseBehind], "/abandon", true),
+    ] {
+        let (fixture, _agents) = fleet(&[Rejects(codes[0]), Rejects(codes[1]), Writes(7)]).await;
+        let import = fixture.begin_import("a").await;
+        let (_, problem) = fixture.import("a", "", "PACK").await;
+        assert!(problem.to_string().contains(text), "{problem}");
+        let found = find_import(&fixture.api.admin.db, import.id).await.unwrap();
+        assert_eq!(found, is_kept.then_some(import), "{codes:?}");
+        let (status, _) = fixture.send("GET", "/api/v1/repositories/a", None).await;
+        assert_eq!(status, StatusCode::NOT_FOUND);
+    }
+}
+
+#[tokio::test]
+async fn repeated_import_does_not_return_to_full_fileservers() {
+    let full = Rejects(RpcErrorCode::DiskFull);
+    let (fixture, _agents) = fleet(&[full, full, Writes(7), full, full]).await;
+    fixture.begin_import("a").await;
+    let (_, problem) = fixture.import("a", "", "PACK").await;
+    let options = format!("avoid={}", problem["avoid"].as_str().unwrap());
+    let (_, problem) = fixture.import("a", &options, "PACK").await;
+    assert!(problem["hint"].as_str().unwrap().contains("free space"), "{problem}");
+    assert_eq!(fixture.import("a", "avoid=x", "PACK").await.1["code"], "bad-request");
+}
+
+#[tokio::test]
+async fn import_uses_distinct_racks() {
+    let (fixture, _agents) = fleet(&[Writes(7); 6]).await;
+    let sql = r"
+        UPDATE fileservers
+           SET rack_id = (SELECT min(id) FROM racks)
+         WHERE name <= 'fs-4'";
+    query(&fixture.api.admin.db, sql).execute().await.unwrap();
+    let (_, result) = fixture.import("a", "", "PACK").await;
+    assert!(matches!(holders(&result)[..], [_, "fs-5", "fs-6"]), "{result}");
 }

@@ -16,8 +16,8 @@ async fn fleet() -> ApiFixture {
 }
 
 async fn create_token(fixture: &ApiFixture, name: &str, role: Role) -> String {
-    let request = json!({ "name": name, "role": role, "max_uses": 1, "ttl_ms": 3_600_000 });
-    let (status, created) = fixture.send("POST", "/api/v1/join-tokens", Some(request)).await;
+    let request = json!({ "name": name, "kind": "join", "role": role });
+    let (status, created) = fixture.send("POST", "/api/v1/tokens", Some(request)).await;
     assert_eq!(status, StatusCode::OK, "{created}");
     created["token"].as_str().unwrap().to_owned()
 }
@@ -49,8 +49,8 @@ async fn retry_takes_no_use_and_only_agents_get_the_checksum_key() {
             assert!(joined.components.contains(&component(name, role, seed)));
             assert_eq!(joined.checksum_key.is_some(), role == Role::Agent);
         }
-        let (_, listed) = fixture.send("GET", "/api/v1/join-tokens", None).await;
-        assert_eq!(listed["join_tokens"].as_array().unwrap().last().unwrap()["uses"], 1);
+        let (_, listed) = fixture.send("GET", "/api/v1/tokens", None).await;
+        assert_eq!(listed["tokens"].as_array().unwrap().last().unwrap()["uses"], 1);
         let (_, audit) = fixture.send("GET", "/api/v1/audit?action=component.join", None).await;
         assert_eq!(audit["changes"].as_array().unwrap().len(), usize::from(seed));
         assert_eq!(audit["changes"][0]["actor"], format!("join-token:{name}"));
@@ -66,9 +66,7 @@ async fn refusals_name_their_cause_and_change_nothing() {
     let used = create_token(&fixture, "used", Role::Worker).await;
     join_as(&fixture, 1, request(&used, "w-1", Role::Worker)).await.unwrap();
     let revoked = create_token(&fixture, "revoked", Role::Worker).await;
-    fixture
-        .send("POST", "/api/v1/join-tokens/revoked/revoke", Some(json!({ "reason": "x" })))
-        .await;
+    fixture.send("POST", "/api/v1/tokens/revoked/revoke", Some(json!({ "reason": "x" }))).await;
     let valid = create_token(&fixture, "valid", Role::Agent).await;
     let at = |url: &str| JoinRequest {
         fileserver: Some(JoiningFileserver { rack: "r1".into(), zone: None, url: url.to_owned() }),
@@ -111,10 +109,11 @@ async fn token_for_a_fileserver_replaces_its_key_and_keeps_its_location() {
     join_as(&fixture, 1, request(&first, "fs-1", Role::Agent)).await.unwrap();
     let create = async |role: &str, fileserver: &str, uses: u16| {
         let body = json!({
-            "name": "disk", "role": role, "fileserver": fileserver, "max_uses": uses,
+            "name": "disk", "kind": "join",
+            "role": role, "fileserver": fileserver, "max_uses": uses,
             "ttl_ms": 3_600_000,
         });
-        fixture.send("POST", "/api/v1/join-tokens", Some(body)).await
+        fixture.send("POST", "/api/v1/tokens", Some(body)).await
     };
     assert_eq!(create("agent", "fs-1", 2).await.0, StatusCode::BAD_REQUEST);
     assert_eq!(create("worker", "fs-1", 1).await.0, StatusCode::BAD_REQUEST);
@@ -136,7 +135,7 @@ async fn token_for_a_fileserver_replaces_its_key_and_keeps_its_location() {
     }
     let message = join_as(&fixture, 1, request(token, "fs-1", Role::Agent)).await.unwrap_err();
     assert!(message.ends_with("has no uses left"), "{message}");
-    let all = trued_db::fileservers::all(&fixture.api.admin.db).await.unwrap();
+    let all = trued_db::topology::fileservers::all(&fixture.api.admin.db).await.unwrap();
     assert_eq!(all.iter().find(|row| row.name == "fs-1").unwrap().url, "https://fs:7090");
     let (_, audit) = fixture.send("GET", "/api/v1/audit?action=component.rotate", None).await;
     assert_eq!(audit["changes"].as_array().unwrap().len(), 1);
@@ -151,10 +150,8 @@ async fn token_for_a_fileserver_waits_until_its_agent_has_stopped() {
     let running = component("fs-1", Role::Agent, 1);
     let url = doubles::RUNNING_AGENT;
     let id = fileservers::add(&admin.db, "fs-1", "r1", url, &running).await.unwrap();
-    let body = json!({
-        "name": "disk", "role": "agent", "fileserver": "fs-1", "max_uses": 1, "ttl_ms": 3_600_000,
-    });
-    let (_, created) = fixture.send("POST", "/api/v1/join-tokens", Some(body)).await;
+    let body = json!({ "name": "disk", "kind": "join", "fileserver": "fs-1" });
+    let (_, created) = fixture.send("POST", "/api/v1/tokens", Some(body)).await;
     let token = created["token"].as_str().unwrap();
 
     let refused = join(admin, identity(2).public_key(), request(token, "fs-1", Role::Agent)).await;

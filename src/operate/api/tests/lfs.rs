@@ -1,7 +1,6 @@
 //! Tests uploads of Git LFS objects.
 
-use super::{ApiFixture, fixture};
-use axum::http::StatusCode;
+use super::fixture;
 use futures::StreamExt as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,10 +15,7 @@ use trued_runtime::http::TrustedRoots;
 async fn drains_body_if_purge_lookup_fails() {
     let mut fixture = fixture().await;
     fixture.add_fileservers(3).await;
-    let plan = fixture.plan("a").await;
-    let finish = format!("/api/v1/imports/{}/finish", plan.id);
-    let receipts = ApiFixture::receipts(&plan, &[1, 1, 1]);
-    assert_eq!(fixture.send("POST", &finish, Some(receipts)).await.0, StatusCode::OK);
+    fixture.add_repository("a", 3).await;
 
     let directory = tempfile::tempdir().unwrap();
     let url = StoreUrl::Directory(directory.path().to_owned());

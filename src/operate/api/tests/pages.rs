@@ -5,14 +5,17 @@ use super::dry_runs::{RUNNING_GOAL, fixtures};
 use super::replicas::import_repository;
 use axum::http::StatusCode;
 use std::time::Duration;
-use trued_db::mirrors::{self, MirrorSettings};
-use trued_db::pushes::{self, OpenOutcome, OpenPushRequest, PushEntry};
+use trued_db::access::components;
+use trued_db::serving::pushes::{self, OpenOutcome, OpenPushRequest, PushEntry};
+use trued_db::serving::request_minutes;
+use trued_db::storage::mirrors::{self, MirrorSettings};
+use trued_db::storage::{backups, repositories};
 use trued_db::testing::backlog::SyntheticBacklog;
-use trued_db::{backups, components, repositories, request_minutes};
 use trued_model::checksum::{Checksum, RefTarget};
 use trued_model::grant::Role;
 use trued_model::id::FileserverId;
-use trued_model::trend::{RequestCounts, RequestKind};
+use trued_model::mirror::RefPatterns;
+use trued_model::request_counts::{RequestCounts, RequestKind};
 use trued_model::wire::push::{RefCommand, RefName};
 use trued_testkit::mtls::component;
 
@@ -146,7 +149,7 @@ async fn repository_page_shows_push_log_mirror_and_backups() {
         let url = "https://example.com/a.git";
         let settings = MirrorSettings {
             url,
-            refs: "refs/heads/*",
+            refs: &RefPatterns::new(&["refs/heads/*"]),
             interval: Duration::from_mins(5),
             credentials: None,
         };

@@ -1,6 +1,6 @@
 //! Tests labels, fileserver weights and the default replication factor.
 
-use super::{ApiFixture, CLIENT_KEY, fixture};
+use super::{ApiFixture, fixture};
 use axum::http::StatusCode;
 use serde_json::{Value, json};
 
@@ -48,9 +48,7 @@ async fn labels_apply_to_all_fileservers_or_none() {
 async fn repository_labels_are_shown_and_fixed_after_removal() {
     let fixture = fixture().await;
     fixture.add_fileservers(3).await;
-    let plan = fixture.plan("a").await;
-    let finish = format!("/api/v1/imports/{}/finish", plan.id);
-    fixture.send("POST", &finish, Some(ApiFixture::receipts(&plan, &[7, 7, 7]))).await;
+    let plan = fixture.add_repository("a", 3).await;
     let payload = json!({ "names": [plan.id.to_string()], "set": { "tier": "prod" } });
     let label =
         async || fixture.send("POST", "/api/v1/labels/repositories", Some(payload.clone())).await.0;
@@ -73,8 +71,8 @@ async fn weight_zero_excludes_a_fileserver_from_imports() {
         assert_eq!(set(json!({ "weight": 0, "dry_run": dry_run })).await.1["changed"], changed);
     }
     assert_eq!(get(&fixture, "/api/v1/fileservers/fs-1").await["weight"], 0);
-    let plan = fixture.plan("a").await;
-    assert!(plan.replicas.iter().all(|target| target.to.name != "fs-1"), "{plan:?}");
+    let plan = fixture.preview_import("a").await;
+    assert!(plan.planned.iter().all(|target| target.fileserver != "fs-1"), "{plan:?}");
     fixture.scratch.close().await;
 }
 
@@ -85,14 +83,10 @@ async fn default_replication_factor_applies_to_new_imports() {
     fixture.add_fileservers(4).await;
     let set = async |factor| fixture.set_values(json!({ "replication.default": factor })).await;
     let planned = async |name: &str| {
-        let payload = json!({
-            "name": name, "object_format": "sha1",
-            "bytes": 10, "client_key": CLIENT_KEY,
-        });
-        fixture.send("POST", "/api/v1/imports", Some(payload)).await.1["replication_factor"].clone()
+        fixture.import(name, "dry_run=true", "").await.1["replication_factor"].clone()
     };
     assert_eq!(set("0").await.0, StatusCode::BAD_REQUEST);
-    assert_eq!(planned("started").await, 3);
+    assert_eq!(planned("new").await, 3);
     let response = set("4").await.1;
     assert!(
         response["changed"] == true && response["plan"]["review"]["warnings"] == json!([]),
@@ -102,8 +96,8 @@ async fn default_replication_factor_applies_to_new_imports() {
     let values = &get(&fixture, "/api/v1/policy").await["values"];
     assert_eq!(values["replication.default"], json!({ "value": "4", "source": "policy.toml" }));
     assert_eq!(values["replication.minimum"], json!({ "value": "2", "source": "built-in" }));
-    assert_eq!([planned("started").await, planned("new").await], [3, 4]);
-    assert_eq!(fixture.plan("explicit").await.replication_factor, 3);
+    assert_eq!(planned("new").await, 4);
+    assert_eq!(fixture.preview_import("explicit").await.replication_factor, 3);
     for (factor, warning) in [("7", "will be under-replicated"), ("8", "will fail")] {
         let response = set(factor).await.1;
         assert!(response.to_string().contains(warning), "{response}");
@@ -116,21 +110,17 @@ async fn factor_below_the_minimum_is_refused() {
     let mut fixture = fixture().await;
     fixture.install(&[]).await;
     fixture.add_fileservers(3).await;
-    let plan = fixture.plan("a").await;
-    let finish = format!("/api/v1/imports/{}/finish", plan.id);
-    fixture.send("POST", &finish, Some(ApiFixture::receipts(&plan, &[7, 7, 7]))).await;
+    fixture.add_repository("a", 3).await;
     let one = json!({ "replication_factor": 1 });
-    let import = json!({
-        "name": "b", "object_format": "sha1", "replication_factor": 1,
-        "bytes": 10, "client_key": CLIENT_KEY,
-    });
-    let requests = [
-        ("POST", "/api/v1/imports", import),
-        ("PUT", "/api/v1/repositories/a/replication-factor", one),
-    ];
-    for (method, path, payload) in requests.clone() {
-        let (code, body) = fixture.send(method, path, Some(payload)).await;
-        assert_eq!(code, StatusCode::BAD_REQUEST, "{path}");
+    let requests = async || {
+        let path = "/api/v1/repositories/a/replication-factor";
+        [
+            fixture.import("b", "replication_factor=1&dry_run=true", "").await,
+            fixture.send("PUT", path, Some(one.clone())).await,
+        ]
+    };
+    for (code, body) in requests().await {
+        assert_eq!(code, StatusCode::BAD_REQUEST, "{body}");
         assert!(body.to_string().contains("minimum replication factor is 2"), "{body}");
     }
 
@@ -138,9 +128,8 @@ async fn factor_below_the_minimum_is_refused() {
         let payload = json!({ "set": { "replication.minimum": minimum.to_string() } });
         assert_eq!(fixture.change_policy(payload, Some(0)).await.0, expected);
     }
-    for (method, path, payload) in requests {
-        let (code, body) = fixture.send(method, path, Some(payload)).await;
-        assert!(code.is_success(), "{path}: {body}");
+    for (code, body) in requests().await {
+        assert!(code.is_success(), "{body}");
     }
     fixture.scratch.close().await;
 }

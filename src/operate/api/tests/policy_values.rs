@@ -123,7 +123,8 @@ async fn empty_backlog_explains_report_only_goal() {
             fixture.declare("copies-are-many", text).await;
             let (_, list) = fixture.send("GET", "/api/v1/backlog?goal=copies-are-many", None).await;
             let note = format!(
-                "goal copies-are-many {why}: `trued goal run copies-are-many` lists its violations"
+                "goal copies-are-many {why}: `trued goal evaluate --dry-run copies-are-many` \
+                 lists its violations"
             );
             assert_eq!(list["note"], note, "{list}");
             let (_, page) = fixture.send("GET", "/backlog?goal=copies-are-many", None).await;
@@ -145,11 +146,12 @@ async fn empty_backlog_counts_report_only_findings() {
         merge(&fixture, &first, 1).await;
         fixture.api.admin.definitions = fixed_goals(&[&first, &other]);
         let note = async || fixture.send("GET", "/api/v1/backlog", None).await.1["note"].clone();
-        let expected =
-            "no repairs pending; 1 finding is report-only: `trued goal run copies-are-many`";
+        let expected = "no repairs pending; 1 finding is report-only: \
+                        `trued goal evaluate --dry-run copies-are-many`";
         assert_eq!(note().await, expected);
         merge(&fixture, &other, 2).await;
-        let expected = "no repairs pending; 3 findings are report-only: `trued goal run NAME` for \
+        let expected = "no repairs pending; 3 findings are report-only: \
+                        `trued goal evaluate --dry-run NAME` for \
              copies-are-few, copies-are-many";
         assert_eq!(note().await, expected);
         let (_, stuck) = fixture.send("GET", "/api/v1/backlog?state=stuck", None).await;

@@ -5,15 +5,13 @@ use super::dry_runs::fixtures;
 use super::pages::{get, section};
 use serde_json::json;
 use trued_api_types::{ReplicaDetails, RepositoryDetails};
-use trued_db::fileservers::{self, HealthAssessment};
+use trued_db::topology::fileservers::{self, HealthAssessment};
 use trued_model::fleet::Health;
 use trued_model::{Millis, Timestamp};
 
 /// Imports a repository with three healthy replicas.
 pub(super) async fn import_repository(fixture: &ApiFixture, name: &str) {
-    let plan = fixture.plan(name).await;
-    let finish = format!("/api/v1/imports/{}/finish", plan.id);
-    fixture.send("POST", &finish, Some(ApiFixture::receipts(&plan, &[7, 7, 7]))).await;
+    fixture.add_repository(name, 3).await;
 }
 
 /// Records a fileserver's observed health.

@@ -7,16 +7,18 @@ use axum::http::StatusCode;
 use serde_json::{Value, json};
 use std::path::Path;
 use std::time::Duration;
-use trued_db::findings::{FindingMerge, MergeParams};
-use trued_db::{circuit_breakers, components, fileservers};
+use trued_db::access::component_status::{heartbeats, key_updates};
+use trued_db::access::components;
+use trued_db::reconcile::circuit_breakers;
+use trued_db::reconcile::findings::{FindingMerge, MergeParams};
+use trued_db::topology::fileservers;
 use trued_goals::Goal;
 use trued_model::circuit_breaker::{BreakerObservation, PARTITIONED};
-use trued_model::cron;
 use trued_model::finding::{PlanHints, Subject, Violation};
 use trued_model::fleet::Health;
 use trued_model::grant::Role;
 use trued_model::id::RepositoryId;
-use trued_model::{Millis, Timestamp};
+use trued_model::{Millis, Timestamp, cron};
 use trued_testkit::mtls::component;
 
 /// A goal with a repair and the default circuit breaker.
@@ -85,14 +87,7 @@ async fn no_forecast_while_awaiting_approval() {
         for left in [300, 250, 200] {
             merge(&fixture, &goal, left).await;
         }
-        let forecast_seconds = async || {
-            let rows = trued_admin::monitoring::forecasts::rows(
-                &fixture.api.admin,
-                fixture.api.admin.db.now().await.unwrap(),
-            )
-            .await;
-            rows.unwrap()[0].seconds
-        };
+        let forecast_seconds = async || status(&fixture).await["forecasts"][0]["seconds"].as_i64();
         assert_eq!(forecast_seconds().await, None);
         circuit_breakers::approve(
             &fixture.api.admin.db,
@@ -128,12 +123,10 @@ async fn status_and_metrics_agree_about_an_outage() {
     for fixture in fixtures().await {
         let db = &fixture.api.admin.db;
         fixture.add_fileservers(3).await;
-        let plan = fixture.plan("app").await;
-        let finish = format!("/api/v1/imports/{}/finish", plan.id);
-        fixture.send("POST", &finish, Some(ApiFixture::receipts(&plan, &[7, 7]))).await;
+        fixture.add_repository("app", 2).await;
         let degraded = status(&fixture).await;
         assert_eq!(degraded["repositories"]["degraded"]["examples"], json!(["app"]), "{degraded}");
-        let holder = &plan.replicas[0].to.name;
+        let holder = "fs-1";
         let all = fileservers::all(db).await.unwrap();
         let offline = fileservers::HealthAssessment {
             id: all.iter().find(|server| server.name == *holder).unwrap().id,
@@ -145,7 +138,7 @@ async fn status_and_metrics_agree_about_an_outage() {
         };
         fileservers::record_assessments(db, &[offline]).await.unwrap();
         components::add(db, &component("rt-1", Role::Router, 9)).await.unwrap();
-        components::record_key_update(db, "fs-3", Some("disk full")).await.unwrap();
+        key_updates::record(db, "fs-3", Some("disk full")).await.unwrap();
         let health = status(&fixture).await["health"].clone();
         let codes = [
             "ROUTERS_DOWN",
@@ -169,8 +162,8 @@ async fn status_and_metrics_agree_about_an_outage() {
         ] {
             assert!(metrics.as_str().unwrap().contains(line), "{line}: {metrics}");
         }
-        components::record_heartbeat(db, "rt-1", components::Heartbeat::First).await.unwrap();
-        components::record_key_update(db, "fs-3", None).await.unwrap();
+        heartbeats::record(db, "rt-1", heartbeats::Heartbeat::First).await.unwrap();
+        key_updates::record(db, "fs-3", None).await.unwrap();
         assert_eq!(status(&fixture).await["health"]["codes"], json!(codes[1..4]));
         fixture.scratch.close().await;
     }
@@ -181,9 +174,7 @@ async fn offline_fileserver_is_planned_maintenance_until_its_lease_ends() {
     for fixture in fixtures().await {
         let db = &fixture.api.admin.db;
         fixture.add_fileservers(3).await;
-        let plan = fixture.plan("app").await;
-        let finish = format!("/api/v1/imports/{}/finish", plan.id);
-        fixture.send("POST", &finish, Some(ApiFixture::receipts(&plan, &[7, 7, 7]))).await;
+        fixture.add_repository("app", 3).await;
         let all = fileservers::all(db).await.unwrap();
         let offline = |index: usize| fileservers::HealthAssessment {
             id: all[index].id,
@@ -229,9 +220,7 @@ async fn offline_fileserver_is_planned_maintenance_until_its_lease_ends() {
 async fn tripped_breaker_is_reported_and_approval_is_audited() {
     for fixture in fixtures().await {
         fixture.add_fileservers(3).await;
-        let plan = fixture.plan("a").await;
-        let finish = format!("/api/v1/imports/{}/finish", plan.id);
-        fixture.send("POST", &finish, Some(ApiFixture::receipts(&plan, &[7, 7, 7]))).await;
+        fixture.add_repository("a", 3).await;
         let path = Path::new("goals/everything-is-wrong.sql");
         let engine = fixture.api.admin.source.engine();
         let goal = Goal::parse(path, MATCH_ALL_GOAL, engine).unwrap();
@@ -310,9 +299,7 @@ async fn goal_is_unevaluated_for_newer_repository() {
         merge(&fixture, &goal, 0).await;
         // The clock has millisecond resolution.
         tokio::time::sleep(Duration::from_millis(5)).await;
-        let plan = fixture.plan("a").await;
-        let finish = format!("/api/v1/imports/{}/finish", plan.id);
-        fixture.send("POST", &finish, Some(ApiFixture::receipts(&plan, &[7, 7, 7]))).await;
+        fixture.add_repository("a", 3).await;
         let (_, why) = fixture.send("GET", "/api/v1/why?subject=a", None).await;
         let result = &why["goals"][0];
         assert_eq!(result["state"], json!("met"), "{why}");
@@ -361,7 +348,9 @@ async fn met_goal_with_empty_population_is_labelled_and_healthy() {
         merge(&fixture, &definitions.goals[name], 0).await;
         let codes = status(&fixture).await["health"]["codes"].clone();
         for (population, expected) in [(0, json!(true)), (1, Value::Null)] {
-            trued_db::goals::record_population(&admin.db, name, Some(population)).await.unwrap();
+            trued_db::reconcile::goals::record_population(&admin.db, name, Some(population))
+                .await
+                .unwrap();
             let (_, list) = fixture.send("GET", "/api/v1/goals", None).await;
             let mut goals = list["goals"].as_array().unwrap().iter();
             let row = goals.find(|row| row["name"] == name).unwrap();
@@ -380,9 +369,7 @@ async fn degraded_repository_warns_although_every_goal_is_met() {
         merge(&fixture, &goal, 0).await;
         fixture.add_fileservers(3).await;
         assert_eq!(status(&fixture).await["health"]["level"], "HEALTH_OK");
-        let plan = fixture.plan("app").await;
-        let finish = format!("/api/v1/imports/{}/finish", plan.id);
-        fixture.send("POST", &finish, Some(ApiFixture::receipts(&plan, &[7, 7]))).await;
+        fixture.add_repository("app", 2).await;
         let health = &status(&fixture).await["health"];
         assert_eq!(health["level"], "HEALTH_WARN");
         assert_eq!(health["details"][0]["action"], "no repair is queued");
@@ -403,7 +390,7 @@ async fn changed_goal_is_unknown_until_it_is_evaluated() {
         };
         // The first value is stored in the goal's text, and the second in `policy.toml`.
         for (name, key, value) in
-            [("everything-is-wrong", "mode", "observe"), ("goals-evaluate", "param.failures", "9")]
+            [("everything-is-wrong", "mode", "observe"), ("agents-current", "param.git", "v2.40")]
         {
             merge(&fixture, &admin.definitions.current().goals[name], 0).await;
             assert_eq!(state(name).await, "met");

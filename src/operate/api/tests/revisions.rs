@@ -4,7 +4,7 @@ use super::ApiFixture;
 use super::dry_runs::{RUNNING_GOAL, fixtures, seed_fleet};
 use axum::http::StatusCode;
 use serde_json::{Value, json};
-use trued_db::revisions;
+use trued_db::reconcile::revisions;
 
 const PATH: &str = "goals/copies-are-many.sql";
 

@@ -4,7 +4,7 @@ use super::dry_runs::{fixtures, seed_fleet};
 use axum::http::StatusCode;
 use serde_json::json;
 use trued_api_types::{RouteExplanation, RouteOverrideResponse};
-use trued_db::secrets::{self, Secret};
+use trued_db::access::secrets::{self, Secret};
 use trued_model::Timestamp;
 use trued_model::route_override::RouteOverride;
 
@@ -40,14 +40,14 @@ async fn invalid_rules_are_refused_and_valid_ones_are_explained_and_overridden()
             fixture.send("POST", "/api/v1/routing/overrides", Some(payload)).await
         };
         let db = &fixture.api.admin.db;
-        let fleet = trued_db::fileservers::all(db).await.unwrap();
+        let fleet = trued_db::topology::fileservers::all(db).await.unwrap();
         let other = fleet.iter().find(|one| !replicas.contains(&one.name)).unwrap();
         assert_eq!(issue(&other.name, 1_000).await.0, StatusCode::CONFLICT);
         assert_eq!(issue(&replicas[0], 86_400_001).await.0, StatusCode::BAD_REQUEST);
         let issued: RouteOverrideResponse =
             serde_json::from_value(issue(&replicas[0], 1_000).await.1).unwrap();
         let key = secrets::find(db, Secret::RouteOverride).await.unwrap().unwrap();
-        let id = trued_db::routing::by_name(db, "b", "b").await.unwrap().unwrap().id;
+        let id = trued_db::serving::routing::by_name(db, "b", "b").await.unwrap().unwrap().id;
         let verified =
             RouteOverride::verify(&issued.token.unwrap(), &key, id, Timestamp::EPOCH).unwrap();
         assert_eq!(verified.fileserver, replicas[0]);

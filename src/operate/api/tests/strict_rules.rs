@@ -13,11 +13,9 @@ const LABEL: &str = "POST /labels/fileservers";
 async fn seed(fixture: &ApiFixture) {
     fixture.add_fileservers(3).await;
     for name in ["eu-a", "b"] {
-        let plan = fixture.plan(name).await;
-        let finish = format!("/api/v1/imports/{}/finish", plan.id);
-        fixture.send("POST", &finish, Some(ApiFixture::receipts(&plan, &[7, 7, 7]))).await;
+        let plan = fixture.add_repository(name, 3).await;
         let db = &fixture.api.admin.db;
-        trued_db::repositories::set_replication_factor(db, plan.id, 2).await.unwrap();
+        trued_db::storage::repositories::set_replication_factor(db, plan.id, 2).await.unwrap();
     }
     notice(fixture, LABEL, json!({ "names": ["fs-1", "fs-2"], "set": { "region": "eu" } })).await;
 }

@@ -6,8 +6,8 @@ use axum::http::StatusCode;
 use serde_json::Value;
 use std::time::Duration;
 use trued_admin::monitoring::trends::{self, NotableEvent};
+use trued_api_types::Period;
 use trued_api_types::TrafficReport;
-use trued_model::trend::Period;
 
 /// Stores one row of traffic. The measures are requests, CPU time, bytes and wait.
 async fn record(fixture: &ApiFixture, age: i64, fileserver: i64, key: &str, measures: [i64; 4]) {
@@ -94,9 +94,7 @@ async fn assert_trends_and_pages(fixture: &ApiFixture) {
 async fn ranks_recent_traffic_and_names_repositories() {
     for fixture in fixtures().await {
         fixture.add_fileservers(3).await;
-        let plan = fixture.plan("team/site").await;
-        let finish = format!("/api/v1/imports/{}/finish", plan.id);
-        fixture.send("POST", &finish, Some(ApiFixture::receipts(&plan, &[7, 7, 7]))).await;
+        let plan = fixture.add_repository("team/site", 3).await;
         assert_eq!(report(&fixture, "limit=5").await.total.requests, 0);
         for (age, fileserver, key, measures) in [
             (0, 1, format!("repository {}", plan.id).as_str(), [1, 9, 1, 0]),

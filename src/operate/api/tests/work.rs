@@ -7,7 +7,7 @@ use std::time::Duration;
 use tower::ServiceExt as _;
 use trued_admin::reconciliation::backlog::database_filter;
 use trued_api_types::BacklogQuery;
-use trued_db::{drains, fileservers};
+use trued_db::topology::{drains, fileservers};
 use trued_model::fleet::{Health, Intent};
 use trued_model::{ByteSize, Millis, Timestamp};
 
@@ -49,11 +49,6 @@ async fn bulk_actions_apply_to_snapshot_ids() {
         fixture.send("POST", "/api/v1/backlog/bump", payload(json!({ "priority": 1_000 }))).await.0,
         StatusCode::BAD_REQUEST
     );
-    let cancel = Some(json!({ "reason": "x" }));
-    assert_eq!(
-        fixture.send("POST", "/api/v1/attempts/5/cancel", cancel).await.0,
-        StatusCode::NOT_FOUND
-    );
     let (_, list) = fixture.send("GET", "/api/v1/attempts", None).await;
     assert_eq!(list["attempts"], json!([]));
 }
@@ -72,7 +67,10 @@ async fn assert_reports_stall(fixture: &ApiFixture) {
         trued_db::testing::backlog::SyntheticBacklog { fileservers: 9, open: 40, due: 30 };
     synthetic.fill(&fixture.api.admin.db).await.unwrap();
     let db = &fixture.api.admin.db;
-    trued_db::findings::promote_due(db, 100).await.unwrap();
+    trued_db::reconcile::findings::promote_due(db, 100).await.unwrap();
+    let register = r"INSERT INTO goal_states (goal, state)
+                     VALUES ('copies-suffice', 'unmet')";
+    trued_db::testing::query(db, register).execute().await.unwrap();
     let stall_message = async || {
         let (_, status) = fixture.send("GET", "/api/v1/status", None).await;
         let details = status["health"]["details"].as_array().unwrap().clone();
@@ -84,15 +82,19 @@ async fn assert_reports_stall(fixture: &ApiFixture) {
     assert_eq!(stall_message().await, None, "the findings only just became ready");
     fixture.scratch.age_ready(Duration::from_mins(11)).await.unwrap();
     let head =
-        trued_db::findings::class_head(db, trued_model::finding::PriorityClass::from_sql(2), 9, 0)
+        trued_db::testing::class_head(db, trued_model::finding::PriorityClass::from_sql(2), 9, 0)
             .await
             .unwrap();
     let repair = "re-replicate".into();
     let limit =
         trued_model::finding::Deferral::RepairAtLimit { repair, limit: 400, per_minute: false };
-    trued_db::findings::defer(
+    trued_db::reconcile::findings::defer(
         db,
-        &[trued_db::findings::DeferredFinding { id: head[0].id, deferral: limit, until: None }],
+        &[trued_db::reconcile::findings::DeferredFinding {
+            id: head[0].id,
+            deferral: limit,
+            until: None,
+        }],
     )
     .await
     .unwrap();
@@ -218,22 +220,22 @@ async fn drain_dry_run_lists_all_blockers() {
         trued_db::testing::backlog::SyntheticBacklog { fileservers: 9, open: 3, due: 3 };
     synthetic.fill(&fixture.api.admin.db).await.unwrap();
     let db = &fixture.api.admin.db;
-    trued_db::findings::promote_due(db, 10).await.unwrap();
-    let classes = trued_db::findings::ready_classes(db).await.unwrap();
-    let ready = trued_db::findings::class_heads(db, &classes, 5, 0).await.unwrap();
+    trued_db::reconcile::findings::promote_due(db, 10).await.unwrap();
+    let classes = trued_db::reconcile::findings::ready_classes(db).await.unwrap();
+    let ready = trued_db::reconcile::findings::class_heads(db, &classes, 5, 0).await.unwrap();
     let full = trued_model::finding::Deferral::NotEnoughSpace {
         needed: ByteSize::new(5),
         placeable: ByteSize::new(1),
     };
     let waits: Vec<_> = ready
         .iter()
-        .map(|item| trued_db::findings::DeferredFinding {
+        .map(|item| trued_db::reconcile::findings::DeferredFinding {
             id: item.id,
             deferral: full.clone(),
             until: None,
         })
         .collect();
-    trued_db::findings::defer(db, &waits).await.unwrap();
+    trued_db::reconcile::findings::defer(db, &waits).await.unwrap();
     // Repository 1 has a replica on `fs-2`, repository 2 on `fs-3`, and repository 3 on neither.
     let payload = json!({ "fileservers": ["fs-2", "fs-3"], "dry_run": true });
     let (status, dry) = fixture.send("POST", "/api/v1/drains", Some(payload)).await;

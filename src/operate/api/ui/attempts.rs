@@ -1,18 +1,16 @@
-//! Page that lists queued, running and recently finished attempts.
+//! The panels of the backlog page that list queued, running and recently finished attempts.
 
 use super::filters;
-use super::layout::{PageLayout, PageResult, page};
-use crate::auth::UiUser;
 use crate::error::ApiError;
 use askama::Template;
-use axum::extract::State;
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use trued_admin::reconciliation::work;
 use trued_admin::{Admin, names};
 use trued_api_types::{AttemptList, AttemptQuery, FinishedAttemptList, HistoryQuery};
+use trued_db::report::rows::{AttemptRow, LiveAttemptRow};
 use trued_model::attempt::AttemptState;
 use trued_model::finding::Subject;
-use trued_model::report::{AttemptRow, LiveAttemptRow};
 
 /// Maximum number of active attempts shown: running ones first, then by priority.
 const MAX_ACTIVE_ROWS: usize = 200;
@@ -21,38 +19,30 @@ const MAX_FINISHED_ROWS: i64 = 20;
 
 #[derive(Template)]
 #[template(path = "attempts.html")]
-struct AttemptsPage {
-    layout: PageLayout,
+pub struct AttemptPanels {
     running: usize,
-    shown: Vec<LiveAttemptRow>,
+    queued: usize,
     live: AttemptList,
     names: SubjectNames,
-    ended: FinishedAttemptList,
+    /// `done.html` reads the finished attempts under this name.
+    report: FinishedAttemptList,
 }
 
-/// `GET /attempts`
-pub async fn list(State(admin): State<Admin>, user: UiUser) -> PageResult {
-    let live = work::attempts(&admin, AttemptQuery::default()).await?;
-    let mut ended =
-        work::ended(&admin, HistoryQuery { before: None, limit: Some(MAX_FINISHED_ROWS) }).await?;
-    ended.attempts.sort_by_key(|attempt| std::cmp::Reverse(attempt.finished_at));
+impl AttemptPanels {
+    pub async fn load(admin: &Admin) -> Result<Self, ApiError> {
+        let is_running = |attempt: &LiveAttemptRow| attempt.state == AttemptState::Running;
+        let mut live = work::attempts(admin, AttemptQuery::default()).await?;
+        let running = live.attempts.iter().filter(|attempt| is_running(attempt)).count();
+        let queued = live.attempts.len() - running;
+        live.attempts.sort_by_key(|attempt| (!is_running(attempt), Reverse(attempt.priority)));
+        live.attempts.truncate(MAX_ACTIVE_ROWS);
 
-    let mut shown: Vec<&LiveAttemptRow> = live.attempts.iter().collect();
-    shown.sort_by_key(|attempt| {
-        (attempt.state != AttemptState::Running, std::cmp::Reverse(attempt.priority), attempt.id)
-    });
-    page(&AttemptsPage {
-        layout: PageLayout::new("/attempts", &user),
-        running: live
-            .attempts
-            .iter()
-            .filter(|attempt| attempt.state == AttemptState::Running)
-            .count(),
-        shown: shown.into_iter().take(MAX_ACTIVE_ROWS).cloned().collect(),
-        live,
-        names: SubjectNames::load(&admin, &ended.attempts).await?,
-        ended,
-    })
+        let query = HistoryQuery { before: None, limit: Some(MAX_FINISHED_ROWS) };
+        let mut report = work::ended(admin, query).await?;
+        report.attempts.sort_by_key(|attempt| Reverse(attempt.finished_at));
+        let names = SubjectNames::load(admin, &report.attempts).await?;
+        Ok(Self { running, queued, live, names, report })
+    }
 }
 
 /// Display names, keyed by subject.

@@ -1,5 +1,6 @@
 //! The backlog page. The filter is kept in the URL.
 
+use super::attempts::AttemptPanels;
 use super::filters;
 use super::layout::{PageLayout, PageResult, non_empty, page, url_with_query};
 use crate::auth::UiUser;
@@ -72,6 +73,8 @@ struct BacklogPage {
     next: Option<String>,
     query: BacklogParams,
     list: BacklogList,
+    /// `None` under a filter, which does not apply to attempts.
+    attempts: Option<AttemptPanels>,
 }
 
 impl BacklogPage {
@@ -114,6 +117,9 @@ pub async fn list(
         .as_ref()
         .map(|after| url_with_query("/backlog", &[goal, state, fileserver, ("after", after)]));
 
+    let attempts =
+        if params.has_filter() { None } else { Some(AttemptPanels::load(&admin).await?) };
+
     page(&BacklogPage {
         layout: PageLayout::new("/backlog", &user),
         now,
@@ -125,5 +131,6 @@ pub async fn list(
         next,
         query: params,
         list,
+        attempts,
     })
 }

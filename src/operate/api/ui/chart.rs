@@ -7,9 +7,9 @@ pub mod usage;
 use askama::Template;
 use serde::{Deserialize, Serialize};
 use trued_admin::monitoring::trends::Timed;
+use trued_api_types::Period;
 use trued_model::Timestamp;
 use trued_model::humanize::{format_number, pluralize};
-use trued_model::trend::Period;
 
 /// Selects the period of a page's charts.
 #[derive(Debug, Deserialize)]

@@ -15,17 +15,17 @@ use trued_admin::fleet::fileservers::{self, ReplicaPage};
 use trued_admin::monitoring::trends;
 use trued_admin::reconciliation::why;
 use trued_admin::{Admin, lookup};
+use trued_api_types::Period;
 use trued_api_types::{
     DrainDetails, FileserverDetails, SetIntentRequest, SubjectGoalResult, SubjectQuery,
     SubjectReport,
 };
+use trued_db::report::rows::BacklogRow;
 use trued_model::fleet::Intent;
 use trued_model::goal::GoalState;
 use trued_model::humanize::percent;
 use trued_model::id::RepositoryId;
 use trued_model::keyword::UnknownKeyword;
-use trued_model::report::BacklogRow;
-use trued_model::trend::Period;
 
 /// Maximum number of open findings shown. The backlog page lists all of them.
 const MAX_FINDINGS_SHOWN: usize = 20;

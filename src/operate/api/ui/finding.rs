@@ -56,11 +56,11 @@ pub fn display_value(value: &Value) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use trued_db::report::rows::{AttemptRow, BacklogRow};
     use trued_model::ByteSize;
     use trued_model::Timestamp;
     use trued_model::attempt::AttemptState;
     use trued_model::finding::FindingState;
-    use trued_model::report::{AttemptRow, BacklogRow};
 
     /// Returns a megabyte of text with markup, escape codes, a line break and a bidirectional
     /// override.

@@ -175,7 +175,7 @@ fn fleet_summary(all: &[FileserverDetails]) -> String {
 fn utilization(all: &[FileserverDetails]) -> i64 {
     let used: ByteSize = all.iter().map(|server| server.row.disk_used).sum();
     let capacity: ByteSize = all.iter().map(|server| server.capacity).sum();
-    percent(used.as_i64(), capacity.as_i64())
+    used.percent_of(capacity)
 }
 
 /// Returns the CSS class and label of each legend entry.

@@ -13,17 +13,16 @@ use axum::extract::{Path, State};
 use serde::Deserialize;
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
-use trued_admin::Admin;
-use trued_admin::exceptions;
 use trued_admin::reconciliation::{backlog, circuit_breakers, goal_tools, goals};
+use trued_admin::{Admin, exceptions};
 use trued_api_types::{
     AddExceptionRequest, ApproveRequest, ChangeResponse, EvaluateGoalsRequest, GoalDetails,
     GoalGroup, GoalHistory, GoalPlan, HistoryQuery,
 };
+use trued_db::report::rows::{BacklogRow, EvaluationRow};
 use trued_model::exception::Effect;
 use trued_model::goal::GoalState;
 use trued_model::humanize::format_count;
-use trued_model::report::{BacklogRow, EvaluationRow};
 use trued_model::{Millis, Timestamp};
 
 /// Number of evaluations in the chart: over half a day at one every two minutes.

@@ -126,11 +126,11 @@ fn resolve_link(link: &str, from: &str) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use trued_admin::monitoring::health_checks;
+    use trued_api_types::HealthCode;
 
     #[test]
     fn every_health_code_has_embedded_runbook() {
-        for code in health_checks::ALL {
+        for code in HealthCode::ALL {
             assert!(page_exists(&format!("runbook/{code}")), "{code}");
         }
     }

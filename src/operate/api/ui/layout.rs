@@ -20,7 +20,6 @@ pub const NAV_ITEMS: &[(&str, &str)] = &[
     ("/goals", "Goals"),
     ("/revisions", "Revisions"),
     ("/backlog", "Backlog"),
-    ("/attempts", "Attempts"),
     ("/policy", "Policy"),
     ("/audit", "Audit"),
     ("/help", "Help"),

@@ -15,17 +15,17 @@ use trued_admin::Admin;
 use trued_admin::monitoring::status;
 use trued_admin::monitoring::trends::{self, NotableEvent, Timed};
 use trued_admin::reconciliation::backlog;
+use trued_api_types::Period;
 use trued_api_types::{
     BacklogForecast, BacklogQuery, BacklogSummary, FileserverSummary, FleetStatus, GoalForecast,
-    GoalSummary, HealthLevel,
+    GoalSummary, HealthCode, HealthLevel,
 };
+use trued_db::report::rows::{BacklogRow, RepositoryCounts};
 use trued_model::Timestamp;
 use trued_model::finding::FindingState;
 use trued_model::fleet::{Availability, Health};
 use trued_model::goal::GoalState;
-use trued_model::humanize::{format_count, format_duration, format_number, percent};
-use trued_model::report::{BacklogRow, RepositoryCounts};
-use trued_model::trend::Period;
+use trued_model::humanize::{format_count, format_duration, format_number};
 
 /// Maximum number of findings shown. The backlog page lists all of them.
 const MAX_FINDINGS_SHOWN: i64 = 5;
@@ -87,7 +87,7 @@ pub async fn show(
     let period = charts.period();
     let mut status = status::read(&admin).await?;
     status.health.details.sort_by_key(|cause| !cause.is_error);
-    let is_database_down = status.health.codes.iter().any(|code| code == "DATABASE_DOWN");
+    let is_database_down = status.health.raises(HealthCode::DatabaseDown);
     let dashboard =
         if is_database_down { None } else { Some(load_dashboard(&admin, &status, period).await?) };
 
@@ -135,9 +135,8 @@ impl OverviewPage {
     /// Returns some fileservers, unresponsive ones first and then the fullest. Each has its used
     /// space as a percentage of used and free space.
     fn notable_fileservers(&self) -> Vec<(&FileserverSummary, i64)> {
-        let used = |row: &FileserverSummary| {
-            percent(row.disk_used.as_i64(), (row.disk_used + row.disk_free).as_i64())
-        };
+        let used =
+            |row: &FileserverSummary| row.disk_used.percent_of(row.disk_used + row.disk_free);
         let mut all: Vec<_> = self.status.fileservers.iter().map(|row| (row, used(row))).collect();
         all.sort_by_key(|(row, used)| (row.health == Health::Online, Reverse(*used)));
         all.truncate(MAX_FILESERVERS_SHOWN);

@@ -19,7 +19,7 @@ use trued_api_types::{
     PageQuery, PushList, PushLogQuery, RepositoryDetails, RepositoryList, RepositoryQuery,
     RepositorySummary, SubjectQuery, SubjectReport,
 };
-use trued_model::report::BacklogRow;
+use trued_db::report::rows::BacklogRow;
 
 const PAGE_SIZE: i64 = 50;
 /// Pushes per page.

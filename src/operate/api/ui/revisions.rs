@@ -1,4 +1,4 @@
-//! The list of revisions, with the change that waits for approval, and the page of one revision.
+//! The list of revisions, and the page of one revision.
 
 use super::filters;
 use super::layout::{PageLayout, PageResult, page};

@@ -90,7 +90,7 @@ fn title(problem: &ErrorBody) -> &'static str {
         "refused" => "Request rejected",
         "unsafe" => "This would put data at risk",
         "unavailable" => "Service unavailable",
-        "forbidden" | "unauthorized" => "Access denied",
+        "forbidden" | "needs-admin" | "unauthorized" => "Access denied",
         _ => "Internal error",
     }
 }

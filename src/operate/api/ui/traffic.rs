@@ -11,11 +11,11 @@ use std::time::Duration;
 use trued_admin::Admin;
 use trued_admin::monitoring::trends;
 use trued_admin::traffic::top;
+use trued_api_types::Period;
 use trued_api_types::{TopQuery, TrafficReport};
+use trued_db::report::rows::{TrafficEntry, TrafficGroup, TrafficSort};
 use trued_model::humanize::percent;
-use trued_model::report::{TrafficEntry, TrafficGroup, TrafficSort};
 use trued_model::traffic::TrafficTotals;
-use trued_model::trend::Period;
 
 /// Rows per table.
 const MAX_ROWS: i64 = 10;

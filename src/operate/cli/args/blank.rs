@@ -56,7 +56,7 @@ mod tests {
             "trued backlog bump --reason t --yes --fileserver",
             "trued backlog --goal",
             "trued audit --actor",
-            "trued inventory import --fileserver",
+            "trued inventory rebuild --fileserver",
             "trued fileserver evacuate fs-1",
             "trued repo scrub",
             "trued fileserver roll --",

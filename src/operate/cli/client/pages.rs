@@ -3,8 +3,8 @@
 use super::ApiClient;
 use trued_api_types::operation::{Operation, encoding};
 use trued_api_types::{
-    AuditList, GitTokenList, JoinTokenList, LaggingReplicaList, MirrorList, PageQuery, PushList,
-    RepositoryList, RevisionList, SshKeyList, TokenList,
+    AuditList, LaggingReplicaList, MirrorList, PageQuery, PushList, RepositoryList, RevisionList,
+    SshKeyList, TokenList,
 };
 
 /// A response that holds part of a list.
@@ -44,8 +44,6 @@ macro_rules! impl_page {
 }
 
 impl_page!(AuditList, i64, changes);
-impl_page!(GitTokenList, String, tokens);
-impl_page!(JoinTokenList, String, join_tokens);
 impl_page!(LaggingReplicaList, String, replicas);
 impl_page!(MirrorList, String, mirrors);
 impl_page!(PushList, i64, pushes);

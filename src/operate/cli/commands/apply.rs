@@ -8,7 +8,7 @@ use crate::client::ApiClient;
 use crate::command_hint::command;
 use crate::confirm::confirm_change;
 use crate::deadline::{Deadline, poll, with_progress};
-use crate::failure::{CliError, Exit, exit_code_of, format_chain};
+use crate::failure::{CliError, Exit, exit_code_of};
 use crate::help::examples;
 use crate::output::{self, escape_control_chars};
 use clap::Args;
@@ -128,12 +128,8 @@ pub(super) async fn submit(
         Ok(applied) => applied,
         Err(error) if plans_first || is_direct => return Err(error),
         Err(error) => {
-            let exit = exit_code_of(&error);
-            if matches!(exit, Exit::Usage | Exit::Unsafe) {
-                let review = show_plan(global, &client, &request).await?;
-                if exit == Exit::Usage && review.needs_admin() {
-                    return Err(CliError::new(Exit::Unsafe, format_chain(&error)).into());
-                }
+            if matches!(exit_code_of(&error), Exit::Usage | Exit::Unsafe) {
+                show_plan(global, &client, &request).await?;
             }
             return Err(error);
         }

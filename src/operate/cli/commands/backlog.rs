@@ -3,6 +3,7 @@
 //! An action applies to a snapshot. The IDs that match the filter are read first and then
 //! confirmed, so findings opened later are not affected.
 
+mod attempts;
 pub(super) mod timeline;
 
 use crate::args::{ChangeArgs, GlobalArgs};
@@ -10,10 +11,10 @@ use crate::client::ApiClient;
 use crate::failure::{CliError, Exit};
 use crate::help::examples;
 use crate::output::{self, counted, format_duration, format_number};
-use crate::remedy;
-use clap::{Args, Subcommand};
+use crate::watch::WatchArgs;
+use crate::{confirm, remedy};
+use clap::{ArgGroup, Args, Subcommand};
 use indicatif::{ProgressBar, ProgressStyle};
-use std::io::{IsTerminal as _, Write as _};
 use std::time::Duration;
 use trued_api_types::operation::Operation;
 use trued_api_types::operation::encoding::Json;
@@ -21,9 +22,9 @@ use trued_api_types::{
     BacklogQuery, BulkActionRequest, BulkActionResponse, BumpFindings, CancelFindings,
     ChangeResponse, GetFinding, ListBacklog, ListBacklogIds, RetryFindings,
 };
+use trued_db::report::rows::BacklogRow;
 use trued_model::Timestamp;
 use trued_model::finding::FindingState;
-use trued_model::report::BacklogRow;
 use trued_model::settings::value;
 use trued_runtime::clock;
 
@@ -34,7 +35,15 @@ const PROGRESS_REDRAW_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Args)]
 #[command(args_conflicts_with_subcommands = true)]
-#[command(after_help = examples(&["trued backlog --goal replicas-match --state stuck"]))]
+#[command(after_help = examples(&[
+    "trued backlog --goal replicas-match --state stuck",
+    "trued backlog --attempts --watch",
+]))]
+#[command(group = ArgGroup::new("findings")
+    .args(["goal", "fileserver", "state", "limit"])
+    .multiple(true)
+    .conflicts_with_all(["attempts", "watch"]))]
+#[command(mut_arg("watch", |watch| watch.requires("attempts")))]
 pub struct BacklogArgs {
     /// Defaults to listing the backlog.
     #[command(subcommand)]
@@ -44,6 +53,11 @@ pub struct BacklogArgs {
     /// Maximum number of findings.
     #[arg(long, default_value_t = 100, value_name = "N")]
     pub limit: u32,
+    /// List the queued and running attempts instead, with their workers and progress.
+    #[arg(long)]
+    pub attempts: bool,
+    #[command(flatten)]
+    pub watch: WatchArgs,
 }
 
 #[derive(Debug, Subcommand)]
@@ -117,6 +131,7 @@ pub struct FindingSelectionArgs {
 
 pub async fn run(global: &GlobalArgs, args: BacklogArgs) -> anyhow::Result<Exit> {
     match args.subcommand {
+        None if args.attempts => attempts::list(global, &args.watch).await,
         None => list(global, &args.filter, args.limit).await,
         Some(BacklogSubcommand::Show { id }) => show(global, id).await,
         Some(BacklogSubcommand::Retry { selection }) => {
@@ -205,9 +220,7 @@ where
         + Copy,
 {
     let client = ApiClient::new(global)?;
-    let Some(reason) = selection.change.reason else {
-        return Err(CliError::missing_reason(format!("{action} requires --reason")).into());
-    };
+    let reason = selection.change.required_reason(action)?;
     let filter = &selection.filter;
     if selection.ids.is_empty() && filter.is_empty() {
         return Err(CliError::usage(format!(
@@ -217,6 +230,10 @@ where
     }
     let has_ids = !selection.ids.is_empty();
     let ids = if has_ids { selection.ids.clone() } else { matching_ids(&client, filter).await? };
+    if let [id] = selection.ids[..] {
+        // A bulk action skips unknown IDs, but a single one is a typing error.
+        client.call(GetFinding::new(id)).await?;
+    }
 
     if selection.change.dry_run || ids.is_empty() {
         let message = format!("{}; nothing was changed", format_match_count(ids.len()));
@@ -309,22 +326,11 @@ fn format_match_count(count: usize) -> String {
 
 /// Prompts the user to confirm by typing the number of findings.
 fn confirm_by_count(action: &str, count: usize) -> Result<(), CliError> {
-    if !std::io::stdin().is_terminal() {
-        return Err(CliError::usage(format!(
-            "{}; pass --yes to confirm",
-            format_match_count(count)
-        )));
-    }
-
-    eprint!("{}. Type {count} to {action} them: ", format_match_count(count));
-    let _ = std::io::stderr().flush();
-    let mut line = String::new();
-    // A failed read leaves the line empty, which does not confirm.
-    let _ = std::io::stdin().read_line(&mut line);
-    if line.trim() == count.to_string() {
-        Ok(())
-    } else {
-        Err(CliError::usage("not confirmed; nothing was changed"))
+    let matches = format_match_count(count);
+    match confirm::ask(&format!("{matches}. Type {count} to {action} them: ")) {
+        Some(typed) if typed == count.to_string() => Ok(()),
+        Some(_) => Err(CliError::usage("not confirmed; nothing was changed")),
+        None => Err(CliError::usage(format!("{matches}; pass --yes to confirm"))),
     }
 }
 

@@ -5,20 +5,17 @@ mod rotate;
 use crate::args::{ChangeArgs, GlobalArgs};
 use crate::client::ApiClient;
 use crate::confirm::confirm_by_name;
-use crate::failure::{CliError, Exit};
+use crate::failure::Exit;
 use crate::help::examples;
 use crate::{output, settings};
 use clap::{Args, Subcommand, ValueEnum};
-use trued_admin::validate::check_name;
+use trued_admin::access::components;
 use trued_api_types::{
-    AddComponent, AddComponentRequest, FleetMembership, ListComponents, RevokeComponent,
-    RevokeComponentRequest,
+    AddComponent, AddComponentRequest, ListComponents, RevokeComponent, RevokeComponentRequest,
 };
-use trued_db::audit::AuditEvent;
-use trued_db::components;
-use trued_model::grant::{Component, Role};
+use trued_model::grant::Role;
 use trued_model::operator::Operator;
-use trued_server::{credentials, database};
+use trued_server::credentials;
 
 #[derive(Debug, Args)]
 pub struct ComponentCommand {
@@ -101,20 +98,16 @@ async fn add(
         ComponentRoleArg::Router => Role::Router,
     };
     let (component, secret) = credentials::new_component(name, role)?;
-    let database_url =
-        database_url.map(|url| settings::database_url(global, Some(&url))).transpose()?;
-
-    let membership = if let Some(url) = database_url {
-        add_in_database(&url, name, &component, &change).await?
-    } else {
-        let request = AddComponentRequest {
-            name: name.to_owned(),
-            role,
-            public_key: component.public_key,
-            reason: change.reason,
-            dry_run: change.dry_run,
-        };
-        ApiClient::new(global)?.call_with(AddComponent, &request).await?
+    let request = AddComponentRequest {
+        name: name.to_owned(),
+        role,
+        public_key: component.public_key,
+        reason: change.reason,
+        dry_run: change.dry_run,
+    };
+    let membership = match settings::direct_database(global, database_url.as_deref()).await? {
+        Some(db) => components::add(&db, Operator::local(), request).await?,
+        None => ApiClient::new(global)?.call_with(AddComponent, &request).await?,
     };
     if change.dry_run {
         output::print_message(global.output, &format!("{role} {name} would be added"))?;
@@ -128,32 +121,6 @@ async fn add(
         "these are the credentials for {role} {name}; keep them secret, they are shown only once"
     );
     Ok(Exit::Done)
-}
-
-/// Enrolls a component without the API. A dry run only reads the membership.
-async fn add_in_database(
-    url: &str,
-    name: &str,
-    component: &Component,
-    change: &ChangeArgs,
-) -> anyhow::Result<FleetMembership> {
-    check_name("a component", name)?;
-    let (db, fleet) = database::open_current(url).await?;
-    if !change.dry_run {
-        let audit_entry = AuditEvent {
-            actor: Operator::LOCAL,
-            action: "component.add",
-            subject: name,
-            reason: change.reason.as_deref(),
-            detail: serde_json::json!({ "role": component.role }),
-        };
-        components::enroll(&db.with_audit(&audit_entry), component).await?;
-    }
-    Ok(FleetMembership {
-        fleet: fleet.fleet_id,
-        components: components::list(&db).await?,
-        checksum_key: None,
-    })
 }
 
 async fn list(global: &GlobalArgs) -> anyhow::Result<Exit> {
@@ -181,9 +148,7 @@ async fn revoke(
     yes: bool,
     change: ChangeArgs,
 ) -> anyhow::Result<Exit> {
-    let Some(reason) = change.reason.filter(|reason| !reason.trim().is_empty()) else {
-        return Err(CliError::missing_reason("revoking a component requires --reason").into());
-    };
+    let reason = change.required_reason("revoking a component")?;
     if !change.dry_run {
         confirm_by_name(
             name,

@@ -33,7 +33,7 @@ enum ExceptionSubcommand {
     ///
     /// Without --for or --until, or if the goal deletes, the pause lasts until it is ended. Only an
     /// admin can pause healing or backups for more than a day. Running attempts finish unless you
-    /// use `trued attempts cancel`.
+    /// use `trued backlog cancel`.
     #[command(after_help = examples(&[
         "trued exception pause replicas-match --for 2h --reason 'network maintenance'",
         "trued exception pause removals-finish --reason 'legal hold'",
@@ -101,7 +101,7 @@ enum ExceptionSubcommand {
         "trued exception limit re-replicate.per_fileserver 8 --for 4h --reason slow",
     ]))]
     Limit {
-        /// `REPAIR.KEY` as `trued repair show` lists it, or `fleet.in_flight`.
+        /// `REPAIR.KEY` as `trued policy repairs` lists it, or `fleet.in_flight`.
         #[arg(requires = "end")]
         name: String,
         /// A number. A limit in bytes also accepts a size such as 20MiB.

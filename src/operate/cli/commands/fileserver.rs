@@ -1,4 +1,4 @@
-//! `trued fileserver`: lists, shows and adds fileservers, and changes their settings.
+//! `trued fileserver`: lists, shows and adds fileservers, and changes their intent.
 
 pub(super) mod drain;
 pub(super) mod lease;
@@ -7,6 +7,7 @@ mod roll;
 use crate::args::{ChangeArgs, GlobalArgs};
 use crate::client::ApiClient;
 use crate::commands::label::{self, LabelArgs};
+use crate::commands::set;
 use crate::failure::Exit;
 use crate::help::examples;
 use crate::output::{
@@ -17,21 +18,17 @@ use clap::{Args, Subcommand};
 use drain::{AcceptEmptyArgs, EvacuateArgs, LostArgs, QuiesceArgs};
 use lease::OkToStopArgs;
 use roll::RollArgs;
-use trued_admin::validate::{check_name, check_rack, normalize_url};
+use trued_admin::fleet::fileservers;
 use trued_api_types::{
-    AddFileserver, AddFileserverRequest, FileserverDetails, FileserverSummary, FleetMembership,
-    GetFileserver, LabelFileservers, ListFileservers, MAX_WEIGHT, SetIntent, SetIntentRequest,
-    SetUrl, SetUrlRequest, SetWeight, SetWeightRequest, SetZone, SetZoneRequest,
+    AddFileserver, AddFileserverRequest, FileserverDetails, FileserverSummary, GetFileserver,
+    LabelFileservers, ListFileservers, SetIntent, SetIntentRequest,
 };
-use trued_db::audit::AuditEvent;
-use trued_db::{components, fileservers};
 use trued_model::Timestamp;
 use trued_model::fleet::Intent;
-use trued_model::grant::{Component, Role};
+use trued_model::grant::Role;
 use trued_model::operator::Operator;
-use trued_model::settings::value;
 use trued_runtime::clock;
-use trued_server::{credentials, database};
+use trued_server::credentials;
 
 #[derive(Debug, Args)]
 pub struct FileserverCommand {
@@ -74,48 +71,15 @@ pub enum FileserverSubcommand {
         #[command(flatten)]
         change: ChangeArgs,
     },
-    /// Change the URL of a fileserver's agent.
+    /// Change a fileserver's agent URL or weight, or the zone of whole racks.
     #[command(after_help = examples(&[
-        "trued fileserver set fs-09 --agent-url https://10.0.1.9:7100 --reason 'new address'",
+        "trued fileserver set fs-07 --weight 50 --reason 'slow disk'",
+        "trued fileserver set rack-1 rack-2 --zone eu-1",
     ]))]
-    Set {
-        /// Fileserver name or ID.
-        name: String,
-        /// Agent URL, such as <https://10.0.0.7:7100>.
-        #[arg(long, value_name = "URL")]
-        agent_url: String,
-        #[command(flatten)]
-        change: ChangeArgs,
-    },
-    /// Put racks in a zone, or take them out of theirs. Replicas then spread across the zones.
-    #[command(after_help = examples(&["trued fileserver set-zone r1 r2 --zone eu-1"]))]
-    SetZone {
-        /// Rack names.
-        #[arg(required = true, value_name = "RACK")]
-        racks: Vec<String>,
-        /// Zone that the racks are in.
-        #[arg(long, required_unless_present = "none")]
-        zone: Option<String>,
-        /// Take the racks out of their zones.
-        #[arg(long, conflicts_with = "zone")]
-        none: bool,
-        #[command(flatten)]
-        change: ChangeArgs,
-    },
+    Set(set::SetFileserverArgs),
     /// Set or remove labels, which goals can select on.
     #[command(after_help = examples(&["trued fileserver label fs-07 fs-08 disk=hdd old-key-"]))]
     Label(LabelArgs),
-    /// Set how strongly a fileserver is preferred for new replicas. Its existing replicas stay.
-    #[command(after_help = examples(&["trued fileserver weight fs-07 50 --reason 'slow disk'"]))]
-    Weight {
-        /// Fileserver name or ID.
-        name: String,
-        /// Weight from 0 to 1000. 100 is normal, and 0 means no new replicas.
-        #[arg(value_parser = parse_weight)]
-        percent: u32,
-        #[command(flatten)]
-        change: ChangeArgs,
-    },
     /// Put a fileserver in service for new replicas, reads and pushes.
     #[command(after_help = examples(&["trued fileserver serve fs-07 --reason 'disk replaced'"]))]
     Serve {
@@ -177,10 +141,6 @@ pub enum FileserverSubcommand {
     Roll(RollArgs),
 }
 
-fn parse_weight(text: &str) -> Result<u32, String> {
-    value::count(text, 0, MAX_WEIGHT)
-}
-
 pub async fn run(global: &GlobalArgs, args: FileserverCommand) -> anyhow::Result<Exit> {
     match args.subcommand {
         FileserverSubcommand::List => list(global).await,
@@ -190,16 +150,8 @@ pub async fn run(global: &GlobalArgs, args: FileserverCommand) -> anyhow::Result
                 NewFileserver { name, rack, zone, url: agent_url.trim_end_matches('/').to_owned() };
             add(global, new, database_url, change).await
         }
-        FileserverSubcommand::Set { name, agent_url, change } => {
-            set_url(global, &name, agent_url, change).await
-        }
-        FileserverSubcommand::SetZone { racks, zone, change, .. } => {
-            set_zone(global, racks, zone, change).await
-        }
+        FileserverSubcommand::Set(args) => set::fileserver(global, args).await,
         FileserverSubcommand::Label(args) => label::run(global, LabelFileservers, args).await,
-        FileserverSubcommand::Weight { name, percent, change } => {
-            set_weight(global, &name, percent, change).await
-        }
         FileserverSubcommand::Serve { name, change } => {
             set_intent(global, &name, Intent::Serve, change).await
         }
@@ -317,20 +269,18 @@ async fn add(
 ) -> anyhow::Result<Exit> {
     // The key is generated here, so that the API receives only its public half.
     let (component, secret) = credentials::new_component(&new.name, Role::Agent)?;
-    let membership = if let Some(url) = database_url {
-        let url = settings::database_url(global, Some(&url))?;
-        add_to_database(&url, &new, &component, &change).await?
-    } else {
-        let request = AddFileserverRequest {
-            name: new.name.clone(),
-            rack: new.rack.clone(),
-            zone: new.zone.clone(),
-            url: new.url.clone(),
-            public_key: component.public_key,
-            reason: change.reason,
-            dry_run: change.dry_run,
-        };
-        ApiClient::new(global)?.call_with(AddFileserver, &request).await?
+    let request = AddFileserverRequest {
+        name: new.name.clone(),
+        rack: new.rack.clone(),
+        zone: new.zone.clone(),
+        url: new.url.clone(),
+        public_key: component.public_key,
+        reason: change.reason,
+        dry_run: change.dry_run,
+    };
+    let membership = match settings::direct_database(global, database_url.as_deref()).await? {
+        Some(db) => fileservers::add(&db, Operator::local(), request).await?,
+        None => ApiClient::new(global)?.call_with(AddFileserver, &request).await?,
     };
     if change.dry_run {
         let message = format!("fileserver {} would be added to rack {}", new.name, new.rack);
@@ -351,71 +301,6 @@ async fn add(
         new.name
     );
     Ok(Exit::Done)
-}
-
-/// Adds the fileserver without the API. A dry run only validates its names and URL.
-async fn add_to_database(
-    database_url: &str,
-    new: &NewFileserver,
-    component: &Component,
-    change: &ChangeArgs,
-) -> anyhow::Result<FleetMembership> {
-    check_name("a fileserver", &new.name)?;
-    let zone = new.zone.as_deref();
-    check_rack(&new.rack, zone)?;
-    let agent_url = normalize_url(&new.url)?;
-
-    let (db, fleet) = database::open_current(database_url).await?;
-    if !change.dry_run {
-        let event = AuditEvent {
-            actor: Operator::LOCAL,
-            action: "fileserver.add",
-            subject: new.name.as_str(),
-            reason: change.reason.as_deref(),
-            detail: serde_json::json!({ "rack": new.rack, "zone": zone, "url": agent_url }),
-        };
-        let location = fileservers::AgentLocation { rack: &new.rack, zone, url: agent_url };
-        fileservers::enroll(&db.with_audit(&event), &new.name, location, component).await?;
-    }
-
-    Ok(FleetMembership {
-        fleet: fleet.fleet_id,
-        components: components::list(&db).await?,
-        checksum_key: Some(fleet.checksum_key),
-    })
-}
-
-async fn set_url(
-    global: &GlobalArgs,
-    name: &str,
-    url: String,
-    change: ChangeArgs,
-) -> anyhow::Result<Exit> {
-    let request = SetUrlRequest { url, reason: change.reason, dry_run: change.dry_run };
-    let changed = ApiClient::new(global)?.call_with(SetUrl::new(name), &request).await?;
-    output::print_change(global.output, &changed)
-}
-
-async fn set_zone(
-    global: &GlobalArgs,
-    racks: Vec<String>,
-    zone: Option<String>,
-    change: ChangeArgs,
-) -> anyhow::Result<Exit> {
-    let request = SetZoneRequest { racks, zone, reason: change.reason, dry_run: change.dry_run };
-    let changed = ApiClient::new(global)?.call_with(SetZone, &request).await?;
-    output::print_change(global.output, &changed)
-}
-
-async fn set_weight(
-    global: &GlobalArgs,
-    name: &str,
-    weight: u32,
-    change: ChangeArgs,
-) -> anyhow::Result<Exit> {
-    let request = SetWeightRequest { weight, reason: change.reason, dry_run: change.dry_run };
-    let changed = ApiClient::new(global)?.call_with(SetWeight::new(name), &request).await?;
-    output::print_change(global.output, &changed)
 }
 
 async fn set_intent(

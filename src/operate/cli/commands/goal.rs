@@ -1,7 +1,7 @@
 //! `trued goal`: its subcommands and their dispatch.
 
+mod approve;
 mod check;
-mod control;
 mod evaluate;
 pub(super) mod files;
 mod fixtures;
@@ -15,9 +15,6 @@ use crate::failure::Exit;
 use crate::help::examples;
 use clap::{Args, Subcommand};
 use new::NewGoalArgs;
-use std::path::PathBuf;
-use std::time::Duration;
-use trued_model::settings::value;
 
 #[derive(Debug, Args)]
 pub struct GoalCommand {
@@ -34,27 +31,22 @@ pub enum GoalSubcommand {
         #[arg(long)]
         all: bool,
     },
-    /// Show a goal and its active query.
-    #[command(after_help = examples(&["trued goal show replicas-match"]))]
-    Show {
-        /// Goal name.
-        name: String,
-    },
-    /// Check syntax, columns, query plan and lint rules of goal files on the real database engine.
-    /// Defaults to the goals in the data directory, else in `./goals`, and the built-in goals.
-    /// Exit code 1 if a file is invalid.
-    #[command(after_help = examples(&["trued goal check goals/racks-differ.sql"]))]
-    Check {
-        /// Goal names or files.
-        #[arg(value_name = "NAME|FILE")]
-        files: Vec<PathBuf>,
-        /// List the lint rules instead, with ID, rationale and fix.
-        #[arg(long)]
-        lint_rules: bool,
-        /// Check directly on this database, bypassing the API.
-        #[arg(long, value_name = "URL")]
-        database_url: Option<String>,
-    },
+    /// Show a goal in force: its state and query, its evaluations or its query plan.
+    #[command(after_help = examples(&[
+        "trued goal show replicas-match",
+        "trued goal show replicas-match --history --limit 50",
+    ]))]
+    Show(show::ShowArgs),
+    /// Check goal and repair files, or run their fixtures. Exit code 1 if one fails.
+    ///
+    /// Checks the syntax, columns, query plan and lint rules of goals on the fleet's database.
+    /// Repair files and --fixtures need no fleet. Defaults to the built-in files and those in the
+    /// data directory, else in `./goals` and `./repairs`.
+    #[command(after_help = examples(&[
+        "trued goal check goals/racks-differ.sql repairs/resync.toml",
+        "trued goal check --fixtures racks-differ",
+    ]))]
+    Check(check::CheckArgs),
     /// Create a goal file and fixture from a template.
     #[command(after_help = examples(&["trued goal new repositories-are-small"]))]
     New {
@@ -63,19 +55,11 @@ pub enum GoalSubcommand {
         #[command(flatten)]
         template: NewGoalArgs,
     },
-    /// Run a goal's query with its current parameters and show the rows. Read-only. Exit code 3 if
-    /// it returns rows.
-    #[command(after_help = examples(&["trued goal run replicas-match --limit 10"]))]
-    Run {
-        /// Goal name.
-        name: String,
-        /// Maximum number of rows.
-        #[arg(long, default_value_t = 100, value_name = "N")]
-        limit: usize,
-    },
-    /// Approve a tripped circuit breaker, so that repairs run until its cause is resolved. For a
-    /// goal without data (`GOAL_NO_DATA`), accept that state from now on. With --confirm, approve
-    /// the findings that exceed the goal's budget instead.
+    /// Let a goal proceed although a safeguard holds it.
+    ///
+    /// Releases its circuit breakers until their cause is resolved. For a goal without data
+    /// (`GOAL_NO_DATA`), accepts that state from now on. With --confirm, releases the findings that
+    /// exceed the goal's budget instead.
     #[command(after_help = examples(&[
         "trued goal approve replicas-suffice --reason 'rack lost in a fire'",
         "trued goal approve scratch-expires --confirm 412 --reason 'end of term'",
@@ -94,41 +78,12 @@ pub enum GoalSubcommand {
         #[command(flatten)]
         change: ChangeArgs,
     },
-    /// Evaluate goals now and wait for the result. Defaults to all goals.
-    #[command(after_help = examples(&["trued goal evaluate replicas-match"]))]
-    Evaluate {
-        /// Goal names.
-        names: Vec<String>,
-        /// Stop waiting after this time, with exit code 6.
-        #[arg(long, default_value = "60s", value_parser = value::duration, value_name = "DURATION")]
-        timeout: Duration,
-    },
-    /// Show the query plan of an active goal.
-    #[command(after_help = examples(&["trued goal explain racks-differ"]))]
-    Explain {
-        /// Goal name.
-        name: String,
-    },
-    /// Show a goal's evaluations, newest first, with time, duration, counts and error.
-    #[command(after_help = examples(&["trued goal history replicas-match --limit 50"]))]
-    History {
-        /// Goal name.
-        name: String,
-        /// Maximum number of evaluations.
-        #[arg(long, default_value_t = 20, value_name = "N")]
-        limit: usize,
-    },
-    /// Run goal fixtures (tests/NAME.toml next to the goal files) on a scratch database. Defaults
-    /// to the same goals as `check`. Exit code 1 if a case fails.
-    #[command(after_help = examples(&["trued goal test racks-differ"]))]
-    Test {
-        /// Goal names or files.
-        #[arg(value_name = "NAME|FILE")]
-        goals: Vec<PathBuf>,
-        /// Also run on this PostgreSQL server. The role must be allowed to create databases.
-        #[arg(long, env = "TRUED_TEST_POSTGRES_URL", value_name = "URL", hide_env_values = true)]
-        postgres: Option<String>,
-    },
+    /// Evaluate goals now and wait for the result. Exit code 3 if one is unmet.
+    #[command(after_help = examples(&[
+        "trued goal evaluate",
+        "trued goal evaluate --dry-run replicas-match --limit 10",
+    ]))]
+    Evaluate(evaluate::EvaluateArgs),
     /// Restore the replication factors that a goal lowered and the repositories that it removed.
     ///
     /// Covers all revisions. Stop or remove the goal first. Exits with 1 if a repair cannot be
@@ -138,27 +93,15 @@ pub enum GoalSubcommand {
 }
 
 pub async fn run(global: &GlobalArgs, args: GoalCommand) -> anyhow::Result<Exit> {
-    files::validate_goal_names(&args.subcommand)?;
     match args.subcommand {
         GoalSubcommand::List { all } => show::list(global, all).await,
-        GoalSubcommand::Show { name } => show::show(global, &name).await,
-        GoalSubcommand::Check { lint_rules: true, .. } => check::list_rules(global),
-        GoalSubcommand::Check { files, database_url, .. } => {
-            check::run(global, &files, database_url).await
-        }
+        GoalSubcommand::Show(args) => show::run(global, &args).await,
+        GoalSubcommand::Check(args) => check::run(global, args).await,
         GoalSubcommand::New { name, template } => new::run(global, &name, &template).await,
-        GoalSubcommand::Run { name, limit } => evaluate::run_query(global, &name, limit).await,
         GoalSubcommand::Approve { name, breaker, confirm, change } => {
-            control::approve(global, name, breaker, confirm, change).await
+            approve::run(global, name, breaker, confirm, change).await
         }
-        GoalSubcommand::Evaluate { names, timeout } => {
-            evaluate::evaluate(global, &names, timeout).await
-        }
-        GoalSubcommand::Explain { name } => inspect::explain(global, &name).await,
-        GoalSubcommand::History { name, limit } => inspect::history(global, &name, limit).await,
-        GoalSubcommand::Test { goals, postgres } => {
-            fixtures::run(global, &goals, postgres.as_deref()).await
-        }
+        GoalSubcommand::Evaluate(args) => evaluate::run(global, &args).await,
         GoalSubcommand::Undo(args) => undo::run(global, args).await,
     }
 }

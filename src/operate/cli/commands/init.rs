@@ -13,11 +13,12 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use trued_admin::validate::check_name;
-use trued_api_types::{CreateJoinTokenRequest, CreateTokenRequest, FleetMembership};
-use trued_db::audit::AuditEvent;
-use trued_db::{Database, components};
+use trued_api_types::{AddComponentRequest, CreateTokenRequest};
+use trued_db::Database;
+use trued_db::access::components;
 use trued_model::grant::{Component, Role};
 use trued_model::operator::{Operator, OperatorRole};
+use trued_model::token::TokenKind;
 use trued_runtime::random;
 use trued_server::credentials::{self, PendingKey};
 use trued_server::{database, join};
@@ -81,14 +82,14 @@ pub async fn run(global: &GlobalArgs, args: InitArgs) -> anyhow::Result<Exit> {
     let migration = migrate::apply(&db, &config).await?;
     eprintln!("{}", migration.message);
 
-    let event = AuditEvent {
-        actor: Operator::LOCAL,
-        action: "component.add",
-        subject: &name,
+    let request = AddComponentRequest {
+        name: name.clone(),
+        role: Role::Controller,
+        public_key: controller.public_key,
         reason: None,
-        detail: serde_json::json!({ "role": Role::Controller }),
+        dry_run: false,
     };
-    components::add(&db.with_audit(&event), &controller).await?;
+    let membership = trued_admin::access::components::add(&db, Operator::local(), request).await?;
 
     let mut tokens = create_tokens(&db).await?;
     if let Some(directory) = &args.token_directory {
@@ -97,11 +98,6 @@ pub async fn run(global: &GlobalArgs, args: InitArgs) -> anyhow::Result<Exit> {
         tokens.clear();
     }
 
-    let membership = FleetMembership {
-        fleet: migration.fleet.clone(),
-        components: components::list(&db).await?,
-        checksum_key: None,
-    };
     key.finish(controller, membership)?;
     db.close().await;
 
@@ -132,26 +128,22 @@ async fn create_tokens(db: &Database) -> anyhow::Result<Tokens> {
     let mut tokens = Tokens::new();
     let request = CreateTokenRequest {
         name: name("admin"),
-        role: OperatorRole::Admin,
-        ttl_ms: None,
-        reason: None,
-        dry_run: false,
+        role: Some(OperatorRole::Admin.to_string()),
+        ..CreateTokenRequest::default()
     };
     let created = trued_admin::access::tokens::create(db, Operator::local(), request).await?;
     tokens.extend(created.token.map(|token| ("admin", token)));
 
     for role in [Role::Controller, Role::Worker, Role::Router, Role::Agent] {
-        let request = CreateJoinTokenRequest {
+        let request = CreateTokenRequest {
             name: name(role.as_str()),
-            role,
-            fileserver: None,
-            max_uses: JOIN_TOKEN_USES,
-            ttl_ms: Duration::from_hours(JOIN_TOKEN_HOURS).into(),
-            reason: None,
-            dry_run: false,
+            kind: Some(TokenKind::Join),
+            role: Some(role.to_string()),
+            max_uses: Some(JOIN_TOKEN_USES),
+            ttl_ms: Some(Duration::from_hours(JOIN_TOKEN_HOURS).into()),
+            ..CreateTokenRequest::default()
         };
-        let created =
-            trued_admin::access::join::create_token(db, Operator::local(), request).await?;
+        let created = trued_admin::access::tokens::create(db, Operator::local(), request).await?;
         tokens.extend(created.token.map(|token| (role.as_str(), token)));
     }
     Ok(tokens)

@@ -1,9 +1,10 @@
 //! `trued inventory`: compares disks with the database, or updates the database from disks.
 //!
-//! The command opens the database directly, because the API is unavailable when the database is
-//! lost.
+//! Given `--url`, `verify` asks the API. Otherwise the command acts as a controller, because the
+//! API is unavailable when the database is lost.
 
 use crate::args::GlobalArgs;
+use crate::client::ApiClient;
 use crate::commands::up;
 use crate::failure::Exit;
 use crate::help::examples;
@@ -12,11 +13,13 @@ use crate::settings::{self, Flag};
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
 use trued_admin::inventory::InventoryContext;
-use trued_admin::inventory::rebuild::{self, MAX_LISTED_CONFLICTS, RebuildOptions, RebuildReport};
-use trued_admin::inventory::verify::{self, InventoryVerifyReport, MAX_LISTED_DIFFERENCES};
+use trued_admin::inventory::rebuild::{self, RebuildOptions};
+use trued_admin::inventory::report::{MAX_LISTED_CONFLICTS, RebuildReport};
+use trued_admin::inventory::verify::{self, MAX_LISTED_DIFFERENCES};
+use trued_api_types::{InventoryVerifyReport, VerifyInventory, VerifyInventoryRequest};
 use trued_config::Config;
 use trued_db::Database;
-use trued_db::goals_role::{self, RoleStatus};
+use trued_db::access::goals_role::{self, RoleStatus};
 use trued_model::grant::{Credentials, Role};
 use trued_model::id::RepositoryId;
 use trued_model::settings::value::mask_url;
@@ -40,8 +43,8 @@ pub enum InventorySubcommand {
     },
     /// Roll a restored or empty database forward to the replicas on disk. Does not modify them.
     /// Exit code 3 if a conflict remains or a fileserver was not scanned.
-    #[command(after_help = examples(&["trued inventory import --dry-run"]))]
-    Import {
+    #[command(after_help = examples(&["trued inventory rebuild --dry-run"]))]
+    Rebuild {
         #[command(flatten)]
         sources: InventoryArgs,
         /// Agent credentials file that supplies the checksum key and the first trusted agent key.
@@ -50,7 +53,7 @@ pub enum InventorySubcommand {
         /// Fileserver that no longer exists, so its replicas are not waited for. May be repeated.
         #[arg(long, value_name = "NAME")]
         gone: Vec<String>,
-        /// Skip repositories up to this ID, to resume an interrupted import.
+        /// Skip repositories up to this ID, to resume an interrupted rebuild.
         #[arg(long, value_name = "ID", value_parser = clap::value_parser!(i64).range(0..))]
         resume_after: Option<i64>,
         /// Show what would change without changing any repository.
@@ -75,9 +78,16 @@ pub struct InventoryArgs {
 }
 
 pub async fn run(global: &GlobalArgs, command: InventoryCommand) -> anyhow::Result<Exit> {
-    let (InventorySubcommand::Verify { sources } | InventorySubcommand::Import { sources, .. }) =
+    let (InventorySubcommand::Verify { sources } | InventorySubcommand::Rebuild { sources, .. }) =
         &command.subcommand;
-    let is_rebuild = matches!(command.subcommand, InventorySubcommand::Import { .. });
+    let is_rebuild = matches!(command.subcommand, InventorySubcommand::Rebuild { .. });
+    let is_offline = sources.credentials.is_some() || sources.database_url.is_some();
+    if global.url.is_some() && !is_offline && !is_rebuild {
+        let request = VerifyInventoryRequest { fileservers: sources.fileservers.clone() };
+        let client = ApiClient::new(global)?.with_transfer_timeout();
+        return print_verify(global, &client.call_with(VerifyInventory, &request).await?);
+    }
+
     let controller = controller_credentials(global, sources)?;
     let flags = [Flag::database_url(sources.database_url.as_deref())];
     let ProcessConfig { layers, config, .. } = settings::for_process(global, &flags)?;
@@ -121,13 +131,11 @@ async fn scan(
     context: &InventoryContext,
     subcommand: &InventorySubcommand,
 ) -> anyhow::Result<Exit> {
-    let is_consistent = match subcommand {
+    match subcommand {
         InventorySubcommand::Verify { sources } => {
-            let report = verify::run(context, &sources.fileservers).await?;
-            output::print_value(global.output, &report, || render_verify(&report))?;
-            report.different == 0
+            print_verify(global, &verify::offline(context, &sources.fileservers).await?)
         }
-        InventorySubcommand::Import { sources, key_from, gone, resume_after, dry_run } => {
+        InventorySubcommand::Rebuild { sources, key_from, gone, resume_after, dry_run } => {
             let key_from =
                 key_from.as_ref().map(|path| credentials::read(path, Role::Agent)).transpose()?;
             let options = RebuildOptions {
@@ -140,10 +148,15 @@ async fn scan(
             };
             let report = rebuild::run(context, &options).await?;
             output::print_value(global.output, &report, || render_rebuild(&report))?;
-            report.unresolved == 0 && report.unscanned.is_empty()
+            let is_consistent = report.unresolved == 0 && report.unscanned.is_empty();
+            Ok(if is_consistent { Exit::Done } else { Exit::Open })
         }
-    };
-    Ok(if is_consistent { Exit::Done } else { Exit::Open })
+    }
+}
+
+fn print_verify(global: &GlobalArgs, report: &InventoryVerifyReport) -> anyhow::Result<Exit> {
+    output::print_value(global.output, report, || render_verify(report))?;
+    Ok(if report.different == 0 { Exit::Done } else { Exit::Open })
 }
 
 /// Creates the goals role unless the database has one. A rebuild, even a dry run or a failed one,
@@ -192,7 +205,7 @@ fn render_verify(report: &InventoryVerifyReport) -> String {
                 entry.fileserver.clone(),
                 entry.repository.to_string(),
                 entry.name.clone(),
-                entry.kind.to_owned(),
+                entry.kind.clone(),
                 entry.detail.clone(),
             ]
         });
@@ -284,7 +297,7 @@ fn render_rebuild(report: &RebuildReport) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use trued_admin::inventory::rebuild::Conflict;
+    use trued_admin::inventory::report::Conflict;
 
     #[test]
     fn only_unresolved_entries_are_called_conflicts() {

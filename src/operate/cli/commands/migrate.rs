@@ -8,8 +8,10 @@ use crate::settings::{self, Flag};
 use clap::Args;
 use serde::Serialize;
 use trued_config::Config;
-use trued_db::goals_role::RoleStatus;
-use trued_db::{Database, SchemaState, dashboards_role};
+use trued_db::Database;
+use trued_db::access::dashboards_role;
+use trued_db::access::goals_role::RoleStatus;
+use trued_db::engine::schema::SchemaState;
 use trued_model::humanize::format_count;
 use trued_revisions::builtins_are_outdated;
 use trued_server::database::{

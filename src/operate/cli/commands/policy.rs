@@ -1,5 +1,6 @@
 //! `trued policy`: its subcommands and their dispatch.
 
+mod repairs;
 pub(super) mod revisions;
 mod values;
 
@@ -54,6 +55,12 @@ pub enum PolicySubcommand {
         #[command(flatten)]
         args: ApplyArgs,
     },
+    /// List the repairs in force with their effective limits, or show one.
+    #[command(after_help = examples(&["trued policy repairs", "trued policy repairs resync"]))]
+    Repairs {
+        /// Repair to show.
+        name: Option<String>,
+    },
     /// List revisions, newest first, or show what one changed.
     #[command(after_help = examples(&["trued policy revisions", "trued policy revisions 7"]))]
     Revisions {
@@ -86,6 +93,8 @@ pub async fn run(global: &GlobalArgs, args: PolicyCommand) -> anyhow::Result<Exi
             revisions::show(global, number).await
         }
         PolicySubcommand::Revisions { number: None, limit } => revisions::list(global, limit).await,
+        PolicySubcommand::Repairs { name: Some(name) } => repairs::show(global, &name).await,
+        PolicySubcommand::Repairs { name: None } => repairs::list(global).await,
         PolicySubcommand::Export(args) => revisions::export(global, &args).await,
     }
 }

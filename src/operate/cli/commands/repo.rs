@@ -5,12 +5,13 @@ mod fork;
 pub(super) mod import;
 mod purge;
 mod push_log;
+mod route;
 mod scrub;
 
 use crate::args::{ChangeArgs, GlobalArgs, parse_replication_factor};
 use crate::client::{ApiClient, pages};
 use crate::commands::label::{self, LabelArgs};
-use crate::commands::mirror;
+use crate::commands::{mirror, set};
 use crate::confirm::confirm_by_name;
 use crate::failure::{CliError, Exit};
 use crate::help::examples;
@@ -18,18 +19,18 @@ use crate::output::{
     self, counted, format_optional_timestamp, format_rounded_size, format_timestamp,
 };
 use clap::{Args, Subcommand};
-use fork::{ForkArgs, ListForksArgs};
+use fork::ForkArgs;
 use import::ImportArgs;
 use purge::{PurgeLfsArgs, PurgeUnreachableArgs};
 use push_log::{PushLogArgs, UndoArgs};
 use std::fmt::Write as _;
 use std::io::Write as _;
 use trued_api_types::{
-    AdoptReplica, AdoptReplicaRequest, BackupStatus, GetRepository, LabelRepositories,
-    ListRepositories, QuarantinedReplicaDetails, RemoveRepository, RemoveRepositoryRequest,
-    RenameRepository, RenameRepositoryRequest, RepositoryDetails, RepositoryList, RepositoryQuery,
-    RepositorySummary, SetHead, SetHeadRequest, SetReplicationFactor, SetReplicationFactorRequest,
-    UndeleteRepository, UndeleteRepositoryRequest,
+    AdoptReplica, AdoptReplicaRequest, BackupStatus, GetRepository, LabelRepositories, ListForks,
+    ListRepositories, PageQuery, QuarantinedReplicaDetails, RemoveRepository,
+    RemoveRepositoryRequest, RenameRepository, RenameRepositoryRequest, RepositoryDetails,
+    RepositoryList, RepositoryQuery, RepositorySummary, UndeleteRepository,
+    UndeleteRepositoryRequest,
 };
 use trued_model::Timestamp;
 use trued_model::fleet::{ObjectFormat, quorum};
@@ -75,9 +76,6 @@ pub enum RepoSubcommand {
         "trued repo fork team/site ann/preview --branch main",
     ]))]
     Fork(ForkArgs),
-    /// List the direct forks of a repository.
-    #[command(after_help = examples(&["trued repo forks team/site"]))]
-    Forks(ListForksArgs),
     /// List repositories.
     #[command(after_help = examples(&[
         "trued repo list --under-replicated",
@@ -115,18 +113,12 @@ pub enum RepoSubcommand {
         "trued repo purge-lfs team/site OID --reason 'leaked key' --dry-run",
     ]))]
     PurgeLfs(PurgeLfsArgs),
-    /// Point HEAD at another branch. The replicas vote on the change as on a push.
+    /// Change the default branch or the replication factor.
     #[command(after_help = examples(&[
-        "trued repo set-head team/site main --reason 'master was deleted'",
+        "trued repo set team/site --head main --reason 'master was deleted'",
+        "trued repo set team/site --replicas 5",
     ]))]
-    SetHead {
-        /// Repository name or ID.
-        name: String,
-        /// Short branch name, or refs/heads/….
-        branch: String,
-        #[command(flatten)]
-        change: ChangeArgs,
-    },
+    Set(set::SetRepositoryArgs),
     /// Remove a repository. It stops serving immediately, and its replicas are deleted after the
     /// retention period.
     #[command(after_help = examples(&[
@@ -183,22 +175,11 @@ pub enum RepoSubcommand {
         #[command(flatten)]
         change: ChangeArgs,
     },
-    /// Change the replication factor.
-    #[command(after_help = examples(&[
-        "trued repo set-replicas team/site 5 --reason 'high read traffic'",
-    ]))]
-    SetReplicas {
-        /// Repository name or ID.
-        name: String,
-        /// Replication factor.
-        #[arg(value_parser = parse_replication_factor)]
-        replicas: u32,
-        #[command(flatten)]
-        change: ChangeArgs,
-    },
     /// Set or remove labels, which goals can select on.
     #[command(after_help = examples(&["trued repo label team/site team/api tier=prod"]))]
     Label(LabelArgs),
+    #[command(flatten)]
+    Routing(route::RouteSubcommand),
 }
 
 #[derive(Debug, Args)]
@@ -214,6 +195,10 @@ pub struct ListArgs {
     /// List removed repositories that can still be restored.
     #[arg(long, conflicts_with = "under_replicated")]
     removed: bool,
+    /// List the direct forks of this repository.
+    #[arg(long, value_name = "NAME")]
+    #[arg(conflicts_with_all = ["under_replicated", "behind", "removed"])]
+    forks_of: Option<String>,
     /// Maximum number of rows.
     #[arg(long, default_value_t = 1_000, value_name = "N")]
     #[arg(value_parser = clap::builder::RangedU64ValueParser::<usize>::new().range(1..))]
@@ -228,7 +213,6 @@ pub async fn run(global: &GlobalArgs, args: RepoCommand) -> anyhow::Result<Exit>
             import::create(global, &name, object_format, replicas, labels, &change).await
         }
         RepoSubcommand::Fork(args) => fork::create(global, args).await,
-        RepoSubcommand::Forks(args) => fork::list(global, args).await,
         RepoSubcommand::List(args) if args.behind => behind::list(global, args.limit).await,
         RepoSubcommand::List(args) => list(global, args).await,
         RepoSubcommand::Remove { name, yes, change } => remove(global, &name, yes, change).await,
@@ -247,12 +231,8 @@ pub async fn run(global: &GlobalArgs, args: RepoCommand) -> anyhow::Result<Exit>
         RepoSubcommand::Scrub(args) => scrub::run(global, args).await,
         RepoSubcommand::PurgeUnreachable(args) => purge::run(global, args).await,
         RepoSubcommand::PurgeLfs(args) => purge::run_lfs(global, args).await,
-        RepoSubcommand::SetHead { name, branch, change } => {
-            set_head(global, &name, branch, change).await
-        }
-        RepoSubcommand::SetReplicas { name, replicas: replication_factor, change } => {
-            set_replicas(global, &name, replication_factor, change).await
-        }
+        RepoSubcommand::Set(args) => set::repository(global, args).await,
+        RepoSubcommand::Routing(command) => route::run(global, command).await,
         RepoSubcommand::Label(args) => label::run(global, LabelRepositories, args).await,
     }
 }
@@ -260,14 +240,15 @@ pub async fn run(global: &GlobalArgs, args: RepoCommand) -> anyhow::Result<Exit>
 async fn list(global: &GlobalArgs, args: ListArgs) -> anyhow::Result<Exit> {
     let ListArgs { under_replicated, removed, limit, .. } = args;
     let client = &ApiClient::new(global)?;
-    let fetch = |after: Option<String>, wanted: i64| {
-        let query = RepositoryQuery {
-            after: after.unwrap_or_default(),
-            limit: Some(wanted.min(PAGE_SIZE)),
-            under_replicated,
-            removed,
-        };
-        async move { client.call_with(ListRepositories, &query).await }
+    let parent = args.forks_of.as_deref();
+    let fetch = |after: Option<String>, wanted: i64| async move {
+        let after = after.unwrap_or_default();
+        let limit = Some(wanted.min(PAGE_SIZE));
+        if let Some(parent) = parent {
+            return client.call_with(ListForks::new(parent), &PageQuery { after, limit }).await;
+        }
+        let query = RepositoryQuery { after, limit, under_replicated, removed };
+        client.call_with(ListRepositories, &query).await
     };
     let all: RepositoryList = pages::collect(limit, fetch).await?;
 
@@ -373,42 +354,13 @@ fn format_backup(backup: &BackupStatus, now: Timestamp) -> String {
     format!("backed up {}{due}; {verification}\n", time(backup.backed_up_at))
 }
 
-async fn set_head(
-    global: &GlobalArgs,
-    name: &str,
-    branch: String,
-    change: ChangeArgs,
-) -> anyhow::Result<Exit> {
-    let request = SetHeadRequest { branch, reason: change.reason, dry_run: change.dry_run };
-    let changed = ApiClient::new(global)?.call_with(SetHead::new(name), &request).await?;
-    output::print_change(global.output, &changed)
-}
-
-async fn set_replicas(
-    global: &GlobalArgs,
-    name: &str,
-    replication_factor: u32,
-    change: ChangeArgs,
-) -> anyhow::Result<Exit> {
-    let request = SetReplicationFactorRequest {
-        replication_factor,
-        reason: change.reason,
-        dry_run: change.dry_run,
-    };
-    let changed =
-        ApiClient::new(global)?.call_with(SetReplicationFactor::new(name), &request).await?;
-    output::print_change(global.output, &changed)
-}
-
 async fn remove(
     global: &GlobalArgs,
     name: &str,
     yes: bool,
     change: ChangeArgs,
 ) -> anyhow::Result<Exit> {
-    let Some(reason) = change.reason.filter(|reason| !reason.trim().is_empty()) else {
-        return Err(CliError::missing_reason("removing a repository requires --reason").into());
-    };
+    let reason = change.required_reason("removing a repository")?;
     let client = ApiClient::new(global)?;
     if !yes && !change.dry_run {
         // The argument may be an ID, but the prompt asks for the name.
@@ -447,9 +399,7 @@ async fn adopt(
     yes: bool,
     change: ChangeArgs,
 ) -> anyhow::Result<Exit> {
-    let Some(reason) = change.reason.filter(|reason| !reason.trim().is_empty()) else {
-        return Err(CliError::missing_reason("adopting a replica requires --reason").into());
-    };
+    let reason = change.required_reason("adopting a replica")?;
     if !change.dry_run {
         let consequence = format!(
             "the replica on {from} becomes authoritative, regardless of pushes to other replicas"

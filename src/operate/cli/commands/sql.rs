@@ -57,10 +57,8 @@ pub async fn run(global: &GlobalArgs, args: SqlArgs) -> anyhow::Result<Exit> {
             let columns: Vec<_> = columns.iter().map(String::as_str).collect();
             output::line(&output::table(&columns, cells(&result, "NULL")));
         }
-        OutputFormat::Csv => output::line(&output::csv(&result.columns, &cells(&result, ""))),
-        OutputFormat::Json | OutputFormat::Yaml => {
-            output::print_value(global.output, &result, String::new)?;
-        }
+        OutputFormat::Csv => output::line(&output::csv(&result.columns, &cells(&result, ""))?),
+        OutputFormat::Json => output::print_value(global.output, &result, String::new)?,
     }
 
     let count = output::counted(result.rows.len(), "row");

@@ -83,9 +83,7 @@ pub async fn run(global: &GlobalArgs, args: SshKeyCommand) -> anyhow::Result<Exi
         }
         SshKeySubcommand::List => return list(global).await,
         SshKeySubcommand::Remove { fingerprint, change } => {
-            let reason = change
-                .reason
-                .ok_or_else(|| CliError::missing_reason("removing a key requires --reason"))?;
+            let reason = change.required_reason("removing a key")?;
             let request = RemoveSshKeyRequest { fingerprint, reason, dry_run: change.dry_run };
             ApiClient::new(global)?.call_with(RemoveSshKey, &request).await?
         }

@@ -16,7 +16,8 @@ use std::fmt::Write as _;
 use std::time::{Duration, Instant};
 use trued_api_types::{
     BacklogForecast, BackpressureStatus, CircuitBreakerStatus, DrainSummary, FileserverSummary,
-    FleetStatus, GetStatus, GoalForecast, GoalSummary, HealthCode, HealthLevel, RoleCount, mutes,
+    FleetStatus, GetStatus, GoalForecast, GoalSummary, HealthCode, HealthLevel, RaisedCode,
+    RoleCount, mutes,
 };
 use trued_model::fleet::{Availability, Health, Intent};
 use trued_model::goal::GoalState;
@@ -127,7 +128,7 @@ fn is_routine_work(goal: &GoalSummary) -> bool {
 
 /// Whether goal states are out of date because evaluations cannot be recorded.
 fn is_database_down(status: &FleetStatus) -> bool {
-    status.health.codes.iter().any(|code| code == "DATABASE_DOWN")
+    status.health.raises(HealthCode::DatabaseDown)
 }
 
 /// Renders the status. `format_command` builds a full command line that can be pasted into a shell.
@@ -190,7 +191,7 @@ fn summary_lines(status: &FleetStatus, now: Timestamp) -> Vec<String> {
 
 /// Formats each health code with its impact, the remedy in progress and the next step. A remedy
 /// that several codes share is shown once.
-fn format_causes(codes: &[HealthCode]) -> DetailList {
+fn format_causes(codes: &[RaisedCode]) -> DetailList {
     let mut actions = Vec::new();
     let mut causes = Vec::new();
     for item in codes {
@@ -208,7 +209,7 @@ fn format_causes(codes: &[HealthCode]) -> DetailList {
 
 /// Reduces errors to their message, the last one first, until all fit in `lines`, so that one error
 /// does not hide another. Returns the number shortened.
-fn shorten_errors(causes: &mut [String], codes: &[HealthCode], lines: usize) -> usize {
+fn shorten_errors(causes: &mut [String], codes: &[RaisedCode], lines: usize) -> usize {
     let errors = codes.iter().rposition(|item| item.is_error).map_or(0, |last| last + 1);
     let Some(causes) = causes.get_mut(..errors) else { return 0 };
     let mut shortened = 0;
@@ -327,7 +328,7 @@ fn suggested_commands(status: &FleetStatus, format_command: &dyn Fn(&str) -> Str
     };
 
     if let Some(name) = first(|_, goal| goal.findings > 0 && !goal.is_routine()) {
-        suggest(&format!("goal run {name}"), "show findings");
+        suggest(&format!("goal evaluate --dry-run {name}"), "show findings");
         // Findings of goals without a repair are not in the backlog.
         if status.backlog.total > 0 {
             suggest("backlog", "show pending repairs");

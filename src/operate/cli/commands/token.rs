@@ -1,24 +1,24 @@
-//! `trued token`: manages API tokens.
+//! `trued token`: manages API, Git and join tokens.
 
 use crate::args::{ChangeArgs, GlobalArgs};
-use crate::client::ApiClient;
-use crate::failure::{CliError, Exit};
+use crate::client::{ApiClient, pages};
+use crate::confirm::confirm_by_name;
+use crate::failure::Exit;
 use crate::help::examples;
 use crate::output::{self, format_optional_timestamp, format_timestamp};
 use crate::settings;
 use clap::{Args, Subcommand};
 use std::time::Duration;
 use trued_admin::access::tokens;
-use trued_api_types::operation::Operation;
-use trued_api_types::operation::encoding::Json;
 use trued_api_types::{
-    ChangeResponse, CreateToken, CreateTokenRequest, CreateTokenResponse, ListTokens, RevokeToken,
-    RevokeTokenRequest, TokenDetails, TokenList,
+    CreateToken, CreateTokenRequest, ListTokens, RevokeToken, RevokeTokenRequest, TokenDetails,
+    TokenList, TokenQuery,
 };
-use trued_model::operator::{Operator, OperatorRole};
+use trued_model::humanize::format_count;
+use trued_model::operator::Operator;
 use trued_model::settings::value;
+use trued_model::token::{JoinScope, TokenKind, TokenScope};
 use trued_model::{Millis, Timestamp};
-use trued_server::database;
 
 #[derive(Debug, Args)]
 pub struct TokenCommand {
@@ -29,55 +29,105 @@ pub struct TokenCommand {
 #[derive(Debug, Subcommand)]
 pub enum TokenSubcommand {
     /// Create a token and print it. The token is shown only once and is not stored.
+    ///
+    /// In patterns, * matches within one path segment and ** across segments. A component reads
+    /// its join token from --join-token-file or `TRUED_JOIN_TOKEN`.
     #[command(after_help = examples(&[
-        "trued token create grafana --role viewer --for 90d --reason 'dashboards' > grafana.token",
+        "trued token create grafana --role viewer --for 90d > grafana.token",
+        "trued token create ci --kind git --read '**' --write 'team/*'",
+        "trued token create rack-4 --kind join --role agent --uses 8 --for 2h",
     ]))]
-    Create {
-        /// Token name. It identifies the holder in the audit log, and must not be listed yet.
-        name: String,
-        /// Role: viewer (read-only), planner (also check and plan goals), operator (make changes)
-        /// or admin (manage fleet membership and access).
-        #[arg(long, value_name = "ROLE")]
-        role: OperatorRole,
-        /// Lifetime of the token. By default it is valid until revoked.
-        #[arg(long = "for", value_name = "DURATION", value_parser = value::duration)]
-        length: Option<Duration>,
-        /// Write directly to this database, bypassing the API. Use this for the first token.
-        #[arg(long, value_name = "URL")]
-        database_url: Option<String>,
-        #[command(flatten)]
-        change: ChangeArgs,
+    Create(Box<CreateArgs>),
+    /// List tokens with what they permit and their last use. Never shows the secrets.
+    #[command(after_help = examples(&["trued token list --kind git"]))]
+    List {
+        /// Show only tokens of this kind: api, git or join.
+        #[arg(long, value_name = "KIND")]
+        kind: Option<TokenKind>,
     },
-    /// List tokens with their names, roles and last use. Never shows the secrets.
-    #[command(after_help = examples(&["trued token list"]))]
-    List,
-    /// Revoke a token immediately and end all of its browser sessions.
+    /// Revoke a token.
+    ///
+    /// An API token and its browser sessions end at once, and a Git token within five seconds.
+    /// Components that have joined with a join token stay in the fleet.
     #[command(after_help = examples(&["trued token revoke grafana --reason 'leaked in a log'"]))]
     Revoke {
         /// Token name.
         name: String,
+        /// Kind of the token, if several have this name: api, git or join.
+        #[arg(long, value_name = "KIND")]
+        kind: Option<TokenKind>,
         #[command(flatten)]
         change: ChangeArgs,
     },
 }
 
+#[derive(Debug, Args)]
+pub struct CreateArgs {
+    /// Name for the audit log. No listed token of the same kind may have it.
+    name: String,
+    /// Where the token is accepted: api (also the web UI), git or join.
+    #[arg(long, default_value = "api", value_name = "KIND")]
+    kind: TokenKind,
+    /// API: viewer, planner, operator or admin. Join: controller, worker, router or agent.
+    #[arg(long, value_name = "ROLE")]
+    role: Option<String>,
+    /// Git: user recorded for pushes. Defaults to the token name.
+    #[arg(long, value_name = "USER")]
+    user: Option<String>,
+    /// Git: repositories that it may read.
+    #[arg(long, value_name = "PATTERN", num_args = 1..)]
+    read: Vec<String>,
+    /// Git: repositories that it may read and push to.
+    #[arg(long, value_name = "PATTERN", num_args = 1..)]
+    write: Vec<String>,
+    /// Git: repositories that it may also create and delete.
+    #[arg(long, value_name = "PATTERN", num_args = 1..)]
+    admin: Vec<String>,
+    /// Join: number of components that may join. Defaults to 1.
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
+    uses: Option<u16>,
+    /// Join: let this fileserver join again with a new key, and rebuild it if its disk is new.
+    #[arg(long, value_name = "NAME")]
+    fileserver: Option<String>,
+    /// Skip the confirmation prompt of --fileserver.
+    #[arg(long)]
+    yes: bool,
+    /// Lifetime. Unlimited by default, but 1h for a join token.
+    #[arg(long = "for", value_name = "DURATION", value_parser = value::duration)]
+    length: Option<Duration>,
+    /// Use this database instead of the API, such as for the first token.
+    #[arg(long, value_name = "URL")]
+    database_url: Option<String>,
+    #[command(flatten)]
+    change: ChangeArgs,
+}
+
 pub async fn run(global: &GlobalArgs, args: TokenCommand) -> anyhow::Result<Exit> {
     match args.subcommand {
-        TokenSubcommand::Create { name, role, length, database_url, change } => {
-            let ttl_ms = length.map(Millis::from);
+        TokenSubcommand::Create(args) => {
+            if let Some(fileserver) = &args.fileserver {
+                let consequence = "if it joins with a new disk, its previous data is abandoned, \
+                                   and every replica is rebuilt";
+                confirm_by_name(fileserver, consequence, args.yes || args.change.dry_run)?;
+            }
             let request = CreateTokenRequest {
-                name,
-                role,
-                ttl_ms,
-                reason: change.reason,
-                dry_run: change.dry_run,
+                name: args.name,
+                kind: Some(args.kind),
+                role: args.role,
+                user: args.user,
+                read: args.read,
+                write: args.write,
+                admin: args.admin,
+                fileserver: args.fileserver,
+                max_uses: args.uses,
+                ttl_ms: args.length.map(Millis::from),
+                reason: args.change.reason,
+                dry_run: args.change.dry_run,
             };
-            create(global, &request, database_url.as_deref()).await
+            create(global, &request, args.database_url.as_deref()).await
         }
-        TokenSubcommand::List => list(global).await,
-        TokenSubcommand::Revoke { name, change } => {
-            revoke(global, RevokeToken::new(name), change).await
-        }
+        TokenSubcommand::List { kind } => list(global, kind).await,
+        TokenSubcommand::Revoke { name, kind, change } => revoke(global, &name, kind, change).await,
     }
 }
 
@@ -86,55 +136,73 @@ async fn create(
     request: &CreateTokenRequest,
     database_url: Option<&str>,
 ) -> anyhow::Result<Exit> {
-    let created: CreateTokenResponse = match database_url {
-        // This bootstraps API access. Write access to the database is sufficient authorization.
-        Some(url) => {
-            let url = settings::database_url(global, Some(url))?;
-            let (db, _) = database::open_current(&url).await?;
-            tokens::create(&db, Operator::local(), request.clone()).await?
-        }
+    let created = match settings::direct_database(global, database_url).await? {
+        Some(db) => tokens::create(&db, Operator::local(), request.clone()).await?,
         None => ApiClient::new(global)?.call_with(CreateToken, request).await?,
     };
+    if let Some(count) = created.last_replicas.filter(|count| *count > 0) {
+        eprintln!(
+            "warning: {} on this fileserver cannot be rebuilt from another; while that is so, a \
+             new disk also needs `trued fileserver accept-empty`",
+            format_count(count, "replica")
+        );
+    }
 
+    let noun = created.scope.kind().noun();
+    let summary = format!("{noun} {} for {}", created.name, format_scope(&created.scope));
     // A dry run returns no token.
     let Some(token) = &created.token else {
-        eprintln!("token {} with role {} would be created", created.name, created.role);
+        eprintln!("{summary} would be created");
         return Ok(Exit::Done);
     };
     output::print_value(global.output, &created, || token.clone())?;
-    eprintln!(
-        "created token {} with role {}; keep it secret, it is shown only once",
-        created.name, created.role
-    );
+    let validity = format_validity(None, created.expires_at, trued_runtime::clock::now());
+    eprintln!("created {summary}, valid {validity}; keep it secret, it is shown only once");
     Ok(Exit::Done)
 }
 
-async fn list(global: &GlobalArgs) -> anyhow::Result<Exit> {
-    let client = ApiClient::new(global)?;
-    let all: TokenList = client.list_all(ListTokens).await?;
+async fn list(global: &GlobalArgs, kind: Option<TokenKind>) -> anyhow::Result<Exit> {
+    let client = &ApiClient::new(global)?;
+    let fetch = |after: Option<String>, _: i64| {
+        let query = TokenQuery { kind, after: after.unwrap_or_default(), limit: None };
+        async move { client.call_with(ListTokens, &query).await }
+    };
+    let all: TokenList = pages::collect(usize::MAX, fetch).await?;
 
     output::print_value(global.output, &all, || {
-        let columns = ["NAME", "ROLE", "CREATED", "BY", "VALID", "LAST USED"];
+        let columns = ["NAME", "KIND", "FOR", "CREATED", "BY", "VALID", "LAST USED"];
         output::table(&columns, all.tokens.iter().map(|row| table_row(row, all.now)))
     })?;
     Ok(Exit::Done)
 }
 
-/// Revokes an API token, a Git token or a join token.
-pub(crate) async fn revoke<O>(
+async fn revoke(
     global: &GlobalArgs,
-    operation: O,
+    name: &str,
+    kind: Option<TokenKind>,
     change: ChangeArgs,
-) -> anyhow::Result<Exit>
-where
-    O: Operation<Encoding = Json, Request = RevokeTokenRequest, Response = ChangeResponse>,
-{
-    let reason = change
-        .reason
-        .ok_or_else(|| CliError::missing_reason("revoking a token requires --reason"))?;
-    let request = RevokeTokenRequest { reason, dry_run: change.dry_run };
-    let changed = ApiClient::new(global)?.call_with(operation, &request).await?;
+) -> anyhow::Result<Exit> {
+    let reason = change.required_reason("revoking a token")?;
+    let request = RevokeTokenRequest { kind, reason, dry_run: change.dry_run };
+    let changed = ApiClient::new(global)?.call_with(RevokeToken::new(name), &request).await?;
     output::print_change(global.output, &changed)
+}
+
+fn format_scope(scope: &TokenScope) -> String {
+    match scope {
+        TokenScope::Api(api) => format!("role {}", api.role),
+        TokenScope::Git(git) => {
+            let levels = [("read", &git.read), ("write", &git.write), ("admin", &git.admin)];
+            let granted: Vec<String> = levels
+                .iter()
+                .filter(|(_, patterns)| !patterns.is_empty())
+                .map(|(access, patterns)| format!("{access} {}", patterns.join(" ")))
+                .collect();
+            format!("user {} ({})", git.user, granted.join(", "))
+        }
+        TokenScope::Join(JoinScope { fileserver: Some(name), .. }) => format!("fileserver {name}"),
+        TokenScope::Join(join) => output::counted(join.max_uses, join.role.as_str()),
+    }
 }
 
 /// Describes how long a token remains valid, or when it stopped being valid.
@@ -152,12 +220,21 @@ pub(crate) fn format_validity(
 }
 
 fn table_row(row: &TokenDetails, now: Timestamp) -> Vec<String> {
+    let mut scope = format_scope(&row.scope);
+    let mut validity = format_validity(row.revoked_at, row.expires_at, now);
+    if let TokenScope::Join(join) = &row.scope {
+        scope = format!("{scope} ({} joined)", row.uses);
+        if row.uses >= i64::from(join.max_uses) {
+            "no uses left".clone_into(&mut validity);
+        }
+    }
     vec![
         row.name.clone(),
-        row.role.clone(),
+        row.scope.kind().to_string(),
+        scope,
         format_timestamp(row.created_at, now),
         row.created_by.clone(),
-        format_validity(row.revoked_at, row.expires_at, now),
+        validity,
         format_optional_timestamp(row.used_at, now),
     ]
 }
@@ -184,10 +261,8 @@ mod tests {
         };
         let request = CreateTokenRequest {
             name: "grafana".to_owned(),
-            role: OperatorRole::Viewer,
-            ttl_ms: None,
-            reason: None,
-            dry_run: false,
+            role: Some("viewer".to_owned()),
+            ..CreateTokenRequest::default()
         };
         create(&global, &request, Some(scratch.url())).await.unwrap();
         let error = create(&global, &request, Some(scratch.url())).await.unwrap_err();

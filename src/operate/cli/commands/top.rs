@@ -8,9 +8,9 @@ use crate::output::{self, counted, format_duration, format_number, format_rounde
 use crate::watch::{WatchArgs, watch};
 use clap::Args;
 use trued_api_types::{GetTraffic, TopQuery, TrafficReport};
+use trued_db::report::rows::{TrafficEntry, TrafficGroup, TrafficSort};
 use trued_model::Millis;
 use trued_model::humanize::percent;
-use trued_model::report::{TrafficEntry, TrafficGroup, TrafficSort};
 use trued_model::settings::value;
 use trued_model::traffic::TrafficTotals;
 use trued_runtime::clock;

@@ -1,4 +1,4 @@
-//! `trued webhook`: ends subscriptions to push events.
+//! `trued webhook`: ends subscriptions to events.
 
 use crate::args::GlobalArgs;
 use crate::client::ApiClient;
@@ -16,7 +16,7 @@ pub struct WebhookCommand {
 
 #[derive(Debug, Subcommand)]
 pub enum WebhookSubcommand {
-    /// Stop recording push events for a webhook, and discard its undelivered ones.
+    /// Stop recording events for a webhook, and discard its undelivered ones.
     ///
     /// First remove the webhook from the configuration of every controller.
     #[command(after_help = examples(&["trued webhook unsubscribe ci --reason 'CI was retired'"]))]

@@ -15,11 +15,11 @@ use trued_api_types::{
     ExclusionReason, ExplainSubject, RepositoryDetails, SubjectGoalResult, SubjectQuery,
     SubjectReport,
 };
+use trued_db::report::rows::{AttemptRow, BacklogRow, ClosedFindingRow};
 use trued_model::Timestamp;
 use trued_model::fleet::{Availability, Health};
 use trued_model::goal::GoalState;
 use trued_model::humanize::format_count;
-use trued_model::report::{AttemptRow, BacklogRow, ClosedFindingRow};
 
 /// Maximum number of findings that the text lists per goal.
 const MAX_FINDINGS_SHOWN: usize = 10;
@@ -108,19 +108,8 @@ fn write_repository_problems(text: &mut String, entry: &RepositoryDetails) {
     }
     for replica in &entry.replicas {
         if replica.excluded_reason == Some(ExclusionReason::Offline) {
-            let outlook = describe_replacement(entry, healthy);
-            let _ = writeln!(text, "  {} is offline; {outlook}", replica.fileserver);
+            let _ = writeln!(text, "  {} is offline", replica.fileserver);
         }
-    }
-}
-
-/// Describes whether the replacement of an offline replica waits, given the number of healthy ones.
-const fn describe_replacement(entry: &RepositoryDetails, healthy: usize) -> &'static str {
-    match (entry.availability, healthy) {
-        (Some(Availability::Healthy) | None, _) => "its replica needs no replacement",
-        (Some(Availability::Unavailable), _) => "no repair can start until a replica returns",
-        (_, ..=1) => "re-replication is due now and does not wait for fleet.grace",
-        _ => "re-replication is due after the grace period (see trued status)",
     }
 }
 
@@ -219,7 +208,7 @@ fn write_goal(text: &mut String, goal: &SubjectGoalResult, report: &SubjectRepor
         let _ = writeln!(text, "    {}", single_line(&format_finding(finding, report)));
     }
     if goal.findings.len() > MAX_FINDINGS_SHOWN {
-        let _ = writeln!(text, "    and more; see `trued goal run {}`", goal.goal);
+        let _ = writeln!(text, "    and more; see `trued goal evaluate --dry-run {}`", goal.goal);
     }
     write_pause(text, goal, report.now);
 }
@@ -439,7 +428,7 @@ mod tests {
     }
 
     #[test]
-    fn leads_with_availability_and_says_when_the_repair_is_due() {
+    fn leads_with_availability_and_offline_fileservers() {
         let problems = |availability: &str, healthy: usize| {
             let replica = |name: &str, excluded_reason: Option<&str>| {
                 json!({
@@ -460,13 +449,10 @@ mod tests {
         assert_eq!(
             problems("read-only", 1),
             "  read-only: pushes fail without a write quorum\n  healthy replicas: 1 of 2\n  \
-             fs-1 is offline; re-replication is due now and does not wait for fleet.grace\n"
+             fs-1 is offline\n"
         );
-        assert!(
-            problems("degraded", 2).ends_with("is due after the grace period (see trued status)\n")
-        );
-        let text = problems("unavailable", 0);
-        assert!(text.starts_with("  unavailable: ") && text.contains("no repair can"), "{text}");
+        assert!(problems("degraded", 2).starts_with("  degraded: "));
+        assert!(problems("unavailable", 0).starts_with("  unavailable: "));
     }
 
     #[test]

@@ -1,10 +1,9 @@
-//! Converts JSON responses to YAML, CSV and wide tables.
+//! Converts JSON responses to CSV and wide tables.
 //!
 //! Field order is preserved. A list response has one row per item, and any other response has one
 //! row. Nested objects are flattened into dotted field names, and lists inside a row stay JSON.
 
 use serde::de::{Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
-use std::fmt::Write as _;
 
 /// A JSON value that preserves field order.
 #[derive(Debug, Clone, PartialEq)]
@@ -79,33 +78,28 @@ pub struct FlatTable {
     pub rows: Vec<Vec<String>>,
 }
 
-/// Quotes a string so that it is valid in both JSON and YAML.
 fn quote_string(text: &str) -> String {
     serde_json::to_string(text).unwrap_or_default()
 }
 
-fn yaml_key(name: &str) -> String {
-    let is_plain = name.chars().all(|ch| ch.is_ascii_alphanumeric() || matches!(ch, '_' | '-'));
-    if is_plain && !name.is_empty() { name.to_owned() } else { quote_string(name) }
+/// Renders CSV with a header row, and without the last line break.
+pub fn csv(names: &[String], rows: &[Vec<String>]) -> anyhow::Result<String> {
+    if names.is_empty() {
+        return Ok(String::new());
+    }
+    let mut writer = csv::Writer::from_writer(Vec::new());
+    for row in std::iter::once(names).chain(rows.iter().map(Vec::as_slice)) {
+        writer.write_record(row.iter().map(|cell| escape_formula(cell)))?;
+    }
+    let mut text = String::from_utf8(writer.into_inner()?)?;
+    text.pop();
+    Ok(text)
 }
 
-/// Renders RFC 4180 CSV with a header row.
-pub fn csv(names: &[String], rows: &[Vec<String>]) -> String {
-    let mut lines = vec![csv_line(names)];
-    lines.extend(rows.iter().map(|row| csv_line(row)));
-    lines.join("\n")
-}
-
-fn csv_line(cells: &[String]) -> String {
-    cells.iter().map(|cell| csv_cell(cell)).collect::<Vec<_>>().join(",")
-}
-
-fn csv_cell(text: &str) -> String {
-    // Prevent formula injection: a name could be `=HYPERLINK(…)`.
+/// Stops a spreadsheet from evaluating a name such as `=HYPERLINK(…)`.
+fn escape_formula(text: &str) -> String {
     let is_formula = text.starts_with(['=', '+', '-', '@']) && text.parse::<f64>().is_err();
-    let text = if is_formula { format!("'{text}") } else { text.to_owned() };
-    let needs_quotes = text.contains(['"', ',', '\n', '\r']);
-    if needs_quotes { format!("\"{}\"", text.replace('"', "\"\"")) } else { text }
+    if is_formula { format!("'{text}") } else { text.to_owned() }
 }
 
 /// Returns an empty string if the item lacks the field.
@@ -115,49 +109,6 @@ fn field_value(fields: &[(String, String)], name: &str) -> String {
 }
 
 impl OrderedJson {
-    /// Renders block-style YAML.
-    pub fn yaml(&self) -> String {
-        let mut text = String::new();
-        self.write_yaml(&mut text, 0);
-        text.trim_start_matches('\n').to_owned()
-    }
-
-    /// Whether the value is rendered on its own lines.
-    fn is_block(&self) -> bool {
-        match self {
-            Self::List(entries) => !entries.is_empty(),
-            Self::Map(entries) => !entries.is_empty(),
-            Self::Scalar(_) | Self::Text(_) => false,
-        }
-    }
-
-    fn write_yaml(&self, out: &mut String, depth: usize) {
-        let indent = "  ".repeat(depth);
-        match self {
-            Self::Scalar(value) => out.push_str(value),
-            Self::Text(value) => out.push_str(&quote_string(value)),
-            Self::List(entries) if entries.is_empty() => out.push_str("[]"),
-            Self::Map(entries) if entries.is_empty() => out.push_str("{}"),
-            Self::List(entries) => {
-                for entry in entries {
-                    let _ = write!(out, "\n{indent}- ");
-                    let mut inner = String::new();
-                    entry.write_yaml(&mut inner, depth + 1);
-                    // The first line of an entry continues the line of its dash.
-                    out.push_str(inner.trim_start());
-                }
-            }
-            Self::Map(entries) => {
-                for (name, value) in entries {
-                    let name = yaml_key(name);
-                    let separator = if value.is_block() { "" } else { " " };
-                    let _ = write!(out, "\n{indent}{name}:{separator}");
-                    value.write_yaml(out, depth + 1);
-                }
-            }
-        }
-    }
-
     /// Renders compact JSON.
     fn json(&self) -> String {
         match self {
@@ -240,7 +191,7 @@ impl OrderedJson {
         out.push((name.to_owned(), value));
     }
 
-    pub fn csv(&self) -> String {
+    pub fn csv(&self) -> anyhow::Result<String> {
         let FlatTable { names, rows } = self.to_table();
         csv(&names, &rows)
     }
@@ -255,34 +206,17 @@ mod tests {
     }
 
     #[test]
-    fn yaml_preserves_order_and_quotes_strings() {
-        let response = node(
-            r#"{"z":1,"a":{"n":null,"t":"no: yes\n"},"l":[{"x":1.5,"y":[]},"b"],
-                "e":{},"a b":true}"#,
-        );
-        insta::assert_snapshot!(response.yaml(), @r#"
-        z: 1
-        a:
-          n: null
-          t: "no: yes\n"
-        l:
-          - x: 1.5
-            y: []
-          - "b"
-        e: {}
-        "a b": true
-        "#);
-    }
-
-    #[test]
     fn csv_has_one_row_per_item() {
         let list = node(
             r#"{"more":false,"all":[{"b":"x,\"y\"","a":{"n":1}},{"b":null,"c":[1,{"d":2}]}]}"#,
         );
-        assert_eq!(list.csv(), "b,a.n,c\n\"x,\"\"y\"\"\",1,\n,,\"[1,{\"\"d\"\":2}]\"");
+        assert_eq!(list.csv().unwrap(), "b,a.n,c\n\"x,\"\"y\"\"\",1,\n,,\"[1,{\"\"d\"\":2}]\"");
         let entry = node(r#"{"a":1,"b":2,"c":3,"d":4,"replicas":[{"on":"fs-1"}]}"#);
-        assert_eq!(entry.csv(), "a,b,c,d,replicas\n1,2,3,4,\"[{\"\"on\"\":\"\"fs-1\"\"}]\"");
-        assert_eq!(node("[]").csv(), "");
-        assert_eq!(node(r#"{"a":"=1+1","b":-1,"c":"@x"}"#).csv(), "a,b,c\n'=1+1,-1,'@x");
+        assert_eq!(
+            entry.csv().unwrap(),
+            "a,b,c,d,replicas\n1,2,3,4,\"[{\"\"on\"\":\"\"fs-1\"\"}]\""
+        );
+        assert_eq!(node("[]").csv().unwrap(), "");
+        assert_eq!(node(r#"{"a":"=1+1","b":-1,"c":"@x"}"#).csv().unwrap(), "a,b,c\n'=1+1,-1,'@x");
     }
 }

@@ -87,12 +87,16 @@ mod tests {
         assert_eq!(
             all[0].name.as_str(),
             "chat",
-            "all events except pushes are delivered by default"
+            "all events except those of repositories are delivered by default"
         );
         assert_eq!(
-            [all[0].events.as_slice(), &[Push]].concat(),
+            [
+                all[0].events.as_slice(),
+                &[FleetEventKind::RepositoryCreated, Push, FleetEventKind::RepositoryRemoved]
+            ]
+            .concat(),
             FleetEventKind::ALL.to_vec(),
-            "all events except pushes are delivered by default"
+            "all events except those of repositories are delivered by default"
         );
         assert!(
             !format!("{:?}", layers.display_values()).contains("s3cret"),

@@ -3,14 +3,15 @@
 use std::time::Duration;
 
 use trued_config::ConfigLayers;
-use trued_db::fleet::FleetIdentity;
-use trued_db::{Database, fileservers};
+use trued_db::Database;
+use trued_db::topology::fileservers;
+use trued_db::topology::fleet::FleetIdentity;
 use trued_model::grant::Role;
 use trued_runtime::shutdown::Shutdown;
 
 use super::child::AgentSupervisor;
 use super::directory::DataDirectory;
-use super::startup_progress::wait_until_serving;
+use super::readiness::wait_until_serving;
 use super::{LocalFleetOptions, READY_TIMEOUT, fleet, share_of_disk};
 use crate::credentials;
 
@@ -40,7 +41,7 @@ impl LocalAgents {
         let first = credentials::read(&data.credentials_path(fleet::FIRST_AGENT), Role::Agent)?;
         let Some(checksum_key) = first.checksum_key else { return Ok(None) };
         let identity = FleetIdentity { fleet_id: first.fleet, checksum_key };
-        let identity = trued_db::fleet::ensure(db, &identity).await?;
+        let identity = trued_db::topology::fleet::ensure(db, &identity).await?;
 
         let agents = fleet::prepare(db, &identity, &data, options.size(), None).await?.agents;
         // Otherwise their restored replicas would not count until a controller has compared them.

@@ -6,8 +6,10 @@ use std::ops::Range;
 use std::path::PathBuf;
 
 use anyhow::Context as _;
-use trued_db::fleet::FleetIdentity;
-use trued_db::{Database, components, fileservers};
+use trued_db::Database;
+use trued_db::access::components;
+use trued_db::topology::fileservers;
+use trued_db::topology::fleet::FleetIdentity;
 use trued_model::grant::{Component, Credentials, Role};
 
 use super::directory::{DataDirectory, write_atomically};

@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use trued_admin::reconciliation::revisions::apply;
 use trued_admin::{Admin, AdminError, ErrorKind, FileWatcher, UnappliedEdit};
 use trued_api_types::{ApplyRequest, ChangeSource};
-use trued_db::revisions;
+use trued_db::reconcile::revisions;
 use trued_model::Timestamp;
 use trued_model::humanize::shell_quote;
 use trued_model::operator::{Operator, OperatorRole};

@@ -55,7 +55,7 @@ fn exposed() -> String {
     fleet.set_locks_removed("fs-1", 0);
     fleet.set_backlog_size(FindingState::Stuck, 0);
     fleet.set_backlog_age(second);
-    fleet.set_health_code("DATABASE_DOWN", true);
+    fleet.set_health_code(trued_api_types::HealthCode::DatabaseDown, true);
     fleet.count_notifications("sent", 1);
     dependencies.set_database_status(true, Some(second));
     dependencies.set_redis_up(true);

@@ -2,10 +2,9 @@
 
 use std::sync::Arc;
 
-use anyhow::Context as _;
 use trued_admin::Admin;
-use trued_admin::monitoring::health_checks::GracePeriods;
 use trued_admin::monitoring::sampler::MetricsSampler;
+use trued_admin::state::GracePeriods;
 use trued_api::ApiState;
 use trued_api::auth::AuthConfig;
 use trued_api::settings::LoopbackAccess;
@@ -13,7 +12,7 @@ use trued_controller::simulate::Simulator;
 use trued_controller::webhooks::WebhookDispatcher;
 use trued_controller::{Controller, ControllerSettings};
 use trued_model::grant::Credentials;
-use trued_replication::creation::{CreationQuota, RepositoryCreator};
+use trued_replication::creation::RepositoryCreator;
 use trued_runtime::mtls::Identity;
 use trued_runtime::shutdown::Shutdown;
 
@@ -28,9 +27,9 @@ impl ProcessContext {
     /// Publishes the settings that goals and workers take from a controller.
     pub(crate) async fn publish_settings(&self) -> anyhow::Result<()> {
         let backup_url = self.config.backup.url.as_ref().map(ToString::to_string);
-        trued_db::backups::publish_store(&self.db, backup_url.as_deref()).await?;
+        trued_db::storage::backups::publish_store(&self.db, backup_url.as_deref()).await?;
         let lfs_url = self.config.lfs.url.as_ref().map(ToString::to_string);
-        Ok(trued_db::lfs::publish_store(&self.db, lfs_url.as_deref()).await?)
+        Ok(trued_db::storage::lfs::publish_store(&self.db, lfs_url.as_deref()).await?)
     }
 
     /// Only warns, because a controller also works with the previous version's built-in files.
@@ -113,28 +112,20 @@ impl ProcessContext {
         shutdown: &Shutdown,
         credentials: &Credentials,
     ) -> anyhow::Result<Admin> {
-        let signing_key =
-            credentials.signing_key().context("the credentials contain no valid signing key")?;
         let coordinator = self.push_coordinator(shutdown, credentials)?;
+        let creator = Arc::new(RepositoryCreator::for_operators(
+            self.db.clone(),
+            coordinator.agents.clone(),
+            Arc::clone(&self.placement),
+        ));
         let storage = AgentStorage {
-            creator: Arc::new(RepositoryCreator {
-                database: self.db.clone(),
-                agents: coordinator.agents.clone(),
-                // Both concern only the clients of routers.
-                enabled: false,
-                quota: CreationQuota::new(0),
-                placement: Arc::clone(&self.placement),
-            }),
+            creator: Arc::clone(&creator),
             coordinator: Arc::new(coordinator),
             hidden_refs: self.config.router.hide_refs.clone(),
             lfs: self.lfs_store(),
         };
-        let simulator = Simulator::new(
-            self.db.clone(),
-            self.evaluator.clone(),
-            self.controller_settings(),
-            self.agent_client(credentials)?,
-        );
+        let simulator =
+            Simulator::new(self.db.clone(), self.evaluator.clone(), self.controller_settings());
         let max_utilization = self.config.fleet.max_utilization;
         Ok(Admin {
             db: self.db.clone(),
@@ -152,16 +143,14 @@ impl ProcessContext {
             storage: Arc::new(storage),
             fleet: self.fleet.fleet_id.clone(),
             component_id: credentials.component.id.clone(),
-            signing_key: Arc::new(signing_key),
             checksum_key: self.fleet.checksum_key.clone(),
             clone_base: self.config.router.url.clone(),
             ssh_base: self.config.ssh.url.clone(),
             lfs: self.lfs_store(),
             max_utilization,
-            placement: Arc::clone(&self.placement),
-            outbox: self.outbox(),
+            creator,
+            send_buffer: self.send_buffer(),
             snapshot: Arc::default(),
-            drain_history: Arc::default(),
             rankings: Arc::default(),
             stopping: shutdown.token(),
         })
@@ -178,7 +167,6 @@ impl ProcessContext {
     fn start_webhooks(&self, shutdown: &Shutdown, component: &str) -> Result<(), ServerError> {
         let dispatcher = WebhookDispatcher {
             database: self.db.clone(),
-            definitions: self.definitions.clone(),
             webhooks: self.config.webhooks.clone(),
             fleet: self.fleet.fleet_id.clone(),
             // The suffix distinguishes this run from an earlier one that may still hold the lease.

@@ -6,12 +6,12 @@ use tokio::net::TcpListener;
 use trued_api::probes::ProbeState;
 use trued_config::Config;
 use trued_db::Database;
-use trued_db::fleet::FleetIdentity;
-use trued_db::secrets::{self, Secret};
+use trued_db::access::secrets::{self, Secret};
+use trued_db::topology::fleet::FleetIdentity;
 use trued_model::grant::Credentials;
 use trued_model::placement::Placement;
 use trued_model::rng::Rng;
-use trued_notify::{Outbox, ReconcileTrigger, RedisCache};
+use trued_notify::{ReconcileTrigger, RedisCache, SendBuffer};
 use trued_object_store::Store;
 use trued_object_store::lfs::LfsStore;
 use trued_replication::push::{PreReceiveHook, PushCoordinator, PushQueues, PushSettings};
@@ -54,7 +54,7 @@ pub(crate) struct RouterInputs<'a> {
     /// Triggers goal evaluation when a push leaves replicas out of sync.
     pub(crate) trigger: ReconcileTrigger,
     /// `None` without Redis.
-    pub(crate) outbox: Option<Outbox>,
+    pub(crate) send_buffer: Option<SendBuffer>,
     pub(crate) registry: Registry,
     /// Dates the grants that are sent to agents.
     pub(crate) clock: &'a DatabaseClock,
@@ -84,7 +84,7 @@ impl ProcessContext {
             fleet: &self.fleet,
             credentials,
             trigger: self.trigger.clone(),
-            outbox: self.outbox(),
+            send_buffer: self.send_buffer(),
             registry: self.registry.clone(),
             clock: &self.clock,
             lfs,
@@ -169,7 +169,7 @@ impl RouterInputs<'_> {
     ) {
         let probe_state = ProbeState {
             db: self.db.clone(),
-            outbox: self.outbox.clone(),
+            send_buffer: self.send_buffer.clone(),
             dependencies: self.registry.register(),
             registry: self.registry.clone(),
             // The router keeps serving reads from its cache, which would not help if load balancers

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use tokio::net::TcpListener;
-use trued_db::programs::{self, Program};
+use trued_db::reconcile::programs;
 use trued_model::grant::Credentials;
 use trued_object_store::Store;
 use trued_runtime::http::Proxies;
@@ -20,9 +20,7 @@ impl ProcessContext {
     /// Publishes the names of a worker's programs, so that reviews know which ones are harmless.
     pub(crate) async fn publish_programs(&self, worker: &Credentials) -> anyhow::Result<()> {
         let configured = self.config.programs.iter();
-        let declared: Vec<_> = configured
-            .map(|(name, program)| Program { name: name.clone(), harmless: program.harmless })
-            .collect();
+        let declared = configured.map(|(name, program)| (name.clone(), program.harmless)).collect();
         Ok(programs::replace(&self.db, &worker.component.id, &declared).await?)
     }
 
@@ -91,7 +89,7 @@ impl ProcessContext {
     pub(crate) fn serve_metrics(&self, shutdown: &Shutdown, listener: TcpListener) {
         let probe_state = trued_api::probes::ProbeState {
             db: self.db.clone(),
-            outbox: self.outbox(),
+            send_buffer: self.send_buffer(),
             registry: self.registry.clone(),
             dependencies: self.registry.register(),
             degraded_check: None,

@@ -1,15 +1,15 @@
 //! Limits the destructive repairs of goals that are not shipped to their
-//! [budget](trued_db::budgets).
+//! [budget](trued_db::reconcile::budgets).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use trued_db::findings::{self, DeferredFinding};
-use trued_db::{Database, Result, budgets, programs};
+use trued_db::reconcile::findings::{self, DeferredFinding};
+use trued_db::reconcile::{budgets, programs};
+use trued_db::{Database, Result};
 use trued_model::attempt::Plan;
 use trued_model::finding::{Deferral, Finding};
-use trued_model::step::Step;
 use trued_model::{Millis, Timestamp};
 use trued_revisions::Definitions;
 
@@ -25,7 +25,7 @@ pub(super) struct Budgets {
 impl Budgets {
     pub(super) async fn load(db: &Database, definitions: Arc<Definitions>) -> Result<Self> {
         let runs_programs = definitions.goals.values().any(|goal| {
-            definitions.repair_of(goal).is_some_and(|repair| repair.step == Step::Exec)
+            definitions.repair_of(goal).is_some_and(|repair| repair.step.runs_program())
         });
         let harmless = if runs_programs { programs::harmless(db).await? } else { BTreeSet::new() };
         Ok(Self { definitions, harmless })
@@ -55,7 +55,7 @@ impl Budgets {
         let mut by_goal: BTreeMap<&str, Vec<&(Finding, Plan)>> = BTreeMap::new();
         for entry in &planned {
             let (finding, plan) = entry;
-            if !plan.is_destructive() && plan.step != Step::Exec {
+            if !plan.is_destructive() && !plan.step.runs_program() {
                 continue;
             }
             if self.has_current_repair(finding) {

@@ -349,11 +349,8 @@ pub fn blocking_breaker(
 /// Whether goals that a rebuild lost could forbid this repair. Saving a last replica matters more
 /// than where its copy goes.
 fn depends_on_policy(finding: &Finding, step: Step) -> bool {
-    let properties = step.properties();
-    properties.is_destructive
-        || properties.runs_program
-        || step == Step::SetReplication
-        || (properties.creates_replica && finding.priority_class != PriorityClass::LastReplica)
+    step.may_delete()
+        || (step.creates_replica() && finding.priority_class != PriorityClass::LastReplica)
 }
 
 /// Whether a re-replication breaker covers this fileserver. It still does after the fileserver

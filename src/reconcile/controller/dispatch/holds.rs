@@ -6,7 +6,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use trued_db::{Database, Result, exceptions, findings};
+use trued_db::policy::exceptions;
+use trued_db::reconcile::findings;
+use trued_db::{Database, Result};
 use trued_model::exception::ExceptionKind;
 use trued_model::finding::{Deferral, Finding};
 use trued_revisions::Definitions;

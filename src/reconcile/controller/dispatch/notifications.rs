@@ -3,10 +3,9 @@
 
 use std::time::Duration;
 
-use trued_db::findings::{self, DeferredFinding};
+use trued_db::reconcile::findings::{self, DeferredFinding};
 use trued_db::{Database, Result, webhook_events};
 use trued_model::finding::{Deferral, Finding};
-use trued_model::step::Step;
 use trued_revisions::Definitions;
 
 const RETRY_AFTER: Duration = Duration::from_secs(15);
@@ -19,13 +18,13 @@ pub(super) async fn defer_unheard(
 ) -> Result<Vec<Finding>> {
     let notifies = |finding: &Finding| {
         let repair = finding.repair.as_deref().and_then(|name| definitions.repairs.get(name));
-        repair.is_some_and(|repair| repair.step == Step::Notify)
+        repair.is_some_and(|repair| repair.step.only_reports())
     };
     if !selected.iter().any(notifies) {
         return Ok(selected);
     }
 
-    let recipients = webhook_events::recipients(db).await?;
+    let recipients = webhook_events::notifications::recipients(db).await?;
     let is_heard = |name: &str| {
         let severity = definitions.goals.get(name).map(|goal| goal.severity);
         recipients.iter().any(|recipient| recipient.goal_filter.accepts(name, severity))

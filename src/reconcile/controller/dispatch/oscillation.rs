@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use trued_db::findings;
+use trued_db::reconcile::findings;
 use trued_model::Timestamp;
 use trued_model::attempt::{FactorChange, Plan};
 use trued_model::finding::Finding;
@@ -39,6 +39,7 @@ pub(crate) async fn hold_oscillating(
     let history = ChangeHistory::new(changes);
 
     let mut allowed = Vec::with_capacity(planned.len());
+    let mut held: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for (finding, plan) in planned {
         if let Some(repository) = checked_repository(&plan, fleet)
             && let Some(other) = history.opposing_goal(repository, &finding.goal, &plan, fleet)
@@ -50,10 +51,14 @@ pub(crate) async fn hold_oscillating(
                  operator reviews it",
                 finding.goal, finding.subject,
             );
-            findings::hold_oscillating(db, repository, &finding.goal, other).await?;
+            held.entry((finding.goal.clone(), other.to_owned())).or_default().push(repository);
         } else {
             allowed.push((finding, plan));
         }
+    }
+    // Together, so that webhooks get one event.
+    for ((goal, other), repositories) in held {
+        findings::hold_oscillating(db, &repositories, &goal, &other).await?;
     }
     Ok(allowed)
 }

@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use tokio::time::Instant;
-use trued_db::{Database, flows};
+use trued_db::Database;
+use trued_db::topology::flows;
 use trued_model::ByteSize;
 use trued_model::id::FileserverId;
-use trued_model::per_id::PerId;
+use trued_planner::per_id::PerId;
 
 /// Minimum query duration for which [`OutflowCache`] keeps the result.
 const CACHE_THRESHOLD: Duration = Duration::from_millis(10);

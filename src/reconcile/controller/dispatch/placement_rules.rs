@@ -14,14 +14,15 @@ use std::time::Duration;
 
 use tokio::task::JoinSet;
 use tokio::time::Instant;
-use trued_db::{Database, findings, restrictions};
+use trued_db::Database;
+use trued_db::policy::restrictions;
+use trued_db::reconcile::findings;
 use trued_goals::Goal;
 use trued_goals::file::GoalKind;
 use trued_model::finding::Finding;
 use trued_model::fleet::Fileserver;
 use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::placement::RuleResult;
-use trued_model::step::Step;
 use trued_planner::{Repair, RepairSet};
 use trued_revisions::Definitions;
 
@@ -198,15 +199,13 @@ impl PlacementRules {
 /// Returns the finding's repair if it creates a replica or may require more of them.
 pub(crate) fn placing_repair<'a>(repairs: &'a RepairSet, finding: &Finding) -> Option<&'a Repair> {
     let repair = repairs.get(finding.repair.as_deref()?)?;
-    let places = repair.step.properties().creates_replica
-        || matches!(repair.step, Step::MoveRemoved | Step::SetReplication);
-    places.then_some(repair)
+    repair.step.chooses_fileservers().then_some(repair)
 }
 
 /// Returns the finding's repair if its plan depends on the rules.
 fn restricted_repair<'a>(repairs: &'a RepairSet, finding: &Finding) -> Option<&'a Repair> {
     let repair = repairs.get(finding.repair.as_deref()?)?;
-    if repair.step == Step::Remove { Some(repair) } else { placing_repair(repairs, finding) }
+    (repair.step.chooses_fileservers() || repair.step.shift().is_some()).then_some(repair)
 }
 
 /// Returns an error if a finding's goal may be a rule that this controller does not enforce yet.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use tokio::time::Instant;
 use trued_model::id::FileserverId;
-use trued_model::per_id::PerId;
+use trued_planner::per_id::PerId;
 
 /// Recent transfers per source fileserver. Counts halve every minute.
 ///

@@ -8,7 +8,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
-use trued_db::{Database, findings};
+use trued_db::Database;
+use trued_db::reconcile::findings;
 use trued_model::finding::{Finding, PriorityClass};
 use trued_model::id::{FindingId, RepositoryId};
 use trued_planner::scheduler::DEPRIORITIZE_AFTER;

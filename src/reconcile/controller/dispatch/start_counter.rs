@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use trued_db::{Database, Result, attempts};
+use trued_db::reconcile::attempts;
+use trued_db::{Database, Result};
 use trued_model::Timestamp;
 
 /// Window for counting attempt starts, in seconds. It includes the partial first second, so that a

@@ -6,7 +6,9 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use trued_db::{Database, branch_rules, fileservers};
+use trued_db::Database;
+use trued_db::policy::branch_rules;
+use trued_db::topology::fileservers;
 use trued_model::fleet::Fileserver;
 use trued_model::grant::Endpoint;
 use trued_model::wire::route::Empty;
@@ -52,7 +54,7 @@ pub(crate) async fn reconcile(db: Database, agents: AgentClient, agent: Endpoint
         }
         Ok(rules) if rules.version < reported => tracing::warn!(
             fileserver.name = agent.name,
-            "the fileserver has newer branch rules than the database; run `trued inventory import`"
+            "the fileserver has newer branch rules than the database; run `trued inventory rebuild`"
         ),
         Ok(_) => {}
         Err(error) => {

@@ -8,8 +8,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use trued_db::access::component_status::key_updates;
+use trued_db::access::components;
 use trued_db::error::format_chain;
-use trued_db::{Database, DatabaseError, components};
+use trued_db::{Database, DatabaseError};
 use trued_model::grant::{Component, Endpoint, Role};
 use trued_model::key::PublicKey;
 use trued_model::wire::{AgentStatus, RpcErrorCode, TrustedComponents};
@@ -117,8 +119,7 @@ impl KeyDistributor {
     }
 
     async fn record(&self, agent: &Endpoint, error: Option<&str>) {
-        if let Err(error) = components::record_key_update(&self.database, &agent.name, error).await
-        {
+        if let Err(error) = key_updates::record(&self.database, &agent.name, error).await {
             tracing::debug!(error = &error as &dyn std::error::Error, "cannot record a key update");
         }
     }

@@ -6,7 +6,8 @@
 
 use std::sync::Arc;
 
-use trued_db::{Database, exceptions};
+use trued_db::Database;
+use trued_db::policy::exceptions;
 use trued_model::exception::{Effect, Exception, ExceptionKind};
 use trued_model::grant::Endpoint;
 use trued_model::traffic::{Account, QuotaOverride, overrides_digest};

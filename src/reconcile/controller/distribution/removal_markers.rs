@@ -11,7 +11,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use tokio_util::sync::CancellationToken;
 use trued_db::Database;
-use trued_db::removal_markers::{self, PendingMarker};
+use trued_db::storage::removal_markers::{self, PendingMarker};
 use trued_model::id::RepositoryId;
 use trued_model::wire::calls;
 use trued_rpc::AgentClient;
@@ -24,11 +24,15 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 const AGENT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Retries undelivered markers until stopped.
-pub(crate) async fn run(shared: Arc<ControllerContext>, stop: CancellationToken) {
+pub(crate) async fn run(
+    shared: Arc<ControllerContext>,
+    agents: AgentClient,
+    stop: CancellationToken,
+) {
     let deliver_all = async || {
         let mut first = RepositoryId(0);
         while let Some(last) =
-            deliver(&shared.database, &shared.agents, first..=RepositoryId(i64::MAX)).await
+            deliver(&shared.database, &agents, first..=RepositoryId(i64::MAX)).await
         {
             first = RepositoryId(last.0 + 1);
         }

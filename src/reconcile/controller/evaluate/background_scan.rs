@@ -5,9 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
-use trued_db::candidates::background_scan::{self, ScanBatch};
-use trued_db::candidates::populations;
+use trued_db::reconcile::candidates::background_scan::{self, ScanBatch};
+use trued_db::reconcile::candidates::populations;
 use trued_goals::Goal;
+use trued_goals::schedule::schedule_period;
 use trued_model::finding::Subject;
 use trued_model::humanize::format_count;
 use trued_model::id::EvaluationId;
@@ -25,7 +26,11 @@ const DRIFT_CHECK_TIMEOUT: Duration = Duration::from_secs(15);
 /// at the next refresh.
 pub(crate) async fn advance(shared: &ControllerContext) {
     let size = shared.settings.background_scan.batch_size;
-    let period = shared.settings.background_scan.interval;
+    // A batch must last until every goal on the default schedule has seen it.
+    let schedule = shared.settings.goals.schedule.as_ref();
+    let period = schedule
+        .map_or(Duration::ZERO, |schedule| schedule_period(schedule, shared.now()))
+        .max(shared.settings.background_scan.interval);
     if size == 0 {
         return;
     }

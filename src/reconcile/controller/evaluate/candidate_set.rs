@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use tokio::sync::Mutex;
 use tokio::time::Instant;
-use trued_db::candidates;
-use trued_db::error::format_chain;
+use trued_db::DatabaseError;
+use trued_db::reconcile::candidates;
 
 use super::background_scan;
 use crate::ControllerContext;
@@ -18,6 +18,14 @@ const MAX_AGE: Duration = Duration::from_secs(30);
 const LEASE_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval between attempts to acquire the lease.
 const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum RefreshError {
+    #[error("timed out waiting for another controller")]
+    Busy,
+    #[error(transparent)]
+    Database(#[from] DatabaseError),
+}
 
 /// Serializes refreshes of the candidate set.
 pub(crate) struct CandidateRefresher {
@@ -52,7 +60,7 @@ impl CandidateRefresher {
     /// # Errors
     /// Fails if the set cannot be refreshed. The goal is then unknown, because a stale set would
     /// hide violations.
-    pub(crate) async fn refresh(&self, period: Duration) -> Result<Instant, String> {
+    pub(crate) async fn refresh(&self, period: Duration) -> Result<Instant, RefreshError> {
         let max_age = MAX_AGE.min(period / 2);
         let requested_at = Instant::now();
         let mut last = self.last.lock().await;
@@ -71,9 +79,7 @@ impl CandidateRefresher {
         let deadline = Instant::now() + LEASE_WAIT_TIMEOUT;
         while !lease.ensure_held().await {
             if Instant::now() >= deadline {
-                return Err(
-                    "failed to refresh candidates: timed out waiting for another controller".into(),
-                );
+                return Err(RefreshError::Busy);
             }
             tokio::time::sleep(self.shared.rng.jitter(LEASE_POLL_INTERVAL)).await;
         }
@@ -83,14 +89,10 @@ impl CandidateRefresher {
         background_scan::advance(&self.shared).await;
         let refreshed = candidates::refresh(&self.shared.database).await;
         lease.release().await;
-        match refreshed {
-            Ok(refreshed) => {
-                *last = Some(RefreshTimes { started_at, finished_at: Instant::now() });
-                tracing::debug!(refreshed.added, refreshed.removed, "candidates refreshed");
-                Ok(started_at)
-            }
-            Err(error) => Err(format!("failed to refresh candidates: {}", format_chain(&error))),
-        }
+        let refreshed = refreshed?;
+        *last = Some(RefreshTimes { started_at, finished_at: Instant::now() });
+        tracing::debug!(refreshed.added, refreshed.removed, "candidates refreshed");
+        Ok(started_at)
     }
 }
 

@@ -7,8 +7,9 @@
 
 use std::time::Duration;
 
-use trued_db::findings::FLOOD_THRESHOLD;
-use trued_db::{Database, Result, leases};
+use trued_db::reconcile::findings::FLOOD_THRESHOLD;
+use trued_db::reconcile::leases;
+use trued_db::{Database, Result};
 use trued_goals::Goal;
 use trued_model::goal::{GoalMode, GoalStatus};
 

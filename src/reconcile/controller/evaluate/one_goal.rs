@@ -2,15 +2,17 @@
 //! applied only after the last row. A failed evaluation changes nothing except the goal's state,
 //! which becomes unknown.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tracing::Instrument as _;
+use trued_db::DatabaseError;
 use trued_db::error::format_chain;
-use trued_db::findings::{FindingMerge, MergeParams, MergeSummary};
-use trued_db::goals::{self, record_failure};
-use trued_goals::session::EvaluationSummary;
+use trued_db::reconcile::findings::{FindingMerge, MergeParams, MergeSummary};
+use trued_db::reconcile::goals::{self, record_failure};
+use trued_goals::session::{EvaluationSummary, GoalError};
 use trued_goals::{Goal, overrides};
 use trued_model::finding::Violation;
 use trued_model::goal::{GoalMode, GoalState, GoalStatus, NO_DATA_CODE};
@@ -18,7 +20,7 @@ use trued_model::humanize::format_count;
 use trued_model::{Millis, Timestamp};
 
 use super::background_scan;
-use super::candidate_set::CandidateRefresher;
+use super::candidate_set::{CandidateRefresher, RefreshError};
 use super::flood::FloodGuard;
 use crate::ControllerContext;
 use crate::metrics::add;
@@ -38,6 +40,26 @@ pub(crate) enum EvaluationResult {
     Failed,
     /// The database was unreachable, so nothing was written and the goal's state is unchanged.
     DatabaseDown,
+}
+
+/// Why a goal is unknown.
+#[derive(Debug, thiserror::Error)]
+enum EvaluationError {
+    #[error("failed to refresh candidates")]
+    Candidates(#[from] RefreshError),
+    #[error("{}", .0.message)]
+    Query(GoalError),
+    /// The session has ended the query by the outer deadline, so writing is what took too long.
+    #[error(
+        "{}: results were not written within {} s: the database is slow or a table is locked",
+        path.display(),
+        limit.as_secs()
+    )]
+    WriteTimeout { path: PathBuf, limit: Duration },
+    #[error("{}: the population dropped from {before} to zero", NO_DATA_CODE)]
+    NoData { before: i64 },
+    #[error(transparent)]
+    Database(#[from] DatabaseError),
 }
 
 /// A request to evaluate a goal.
@@ -98,7 +120,8 @@ async fn evaluate_in_span(
             }
             EvaluationResult::Completed
         }
-        Err(message) => {
+        Err(error) => {
+            let message = format_chain(&error);
             add(&shared.metrics.evaluation_failures, 1);
             let written =
                 report_failure(shared, &request, started_at, start.elapsed(), &message).await;
@@ -115,7 +138,7 @@ async fn query_and_merge(
     flood: &mut FloodGuard,
     started_at: Timestamp,
     start: Instant,
-) -> Result<(GoalState, MergeSummary), String> {
+) -> Result<(GoalState, MergeSummary), EvaluationError> {
     let goal = request.goal;
     let refreshed_at =
         if goal.candidates_only { candidates.refresh(request.period).await? } else { start };
@@ -127,13 +150,14 @@ async fn query_and_merge(
     let evaluator = shared.evaluator();
     // Boxed because TLS sessions make these futures large.
     let both = Box::pin(async { tokio::join!(evaluator.evaluate_all(goal, rows), collect) });
-    let (evaluated, merge) =
-        tokio::time::timeout(limit, both).await.map_err(|_| write_timeout_error(goal, limit))?;
+    let (evaluated, merge) = tokio::time::timeout(limit, both)
+        .await
+        .map_err(|_| EvaluationError::WriteTimeout { path: goal.path.clone(), limit })?;
 
     // If both failed, the merge is the cause: the session lost its receiver.
     let mut merge = merge?;
     let EvaluationSummary { truncated, population, is_off, .. } =
-        evaluated.map_err(|problem| problem.message)?;
+        evaluated.map_err(EvaluationError::Query)?;
     let previous = check_population(shared, goal, population).await?;
 
     if truncated {
@@ -144,22 +168,11 @@ async fn query_and_merge(
     }
     merge.limit_findings(shared.definitions.current().max_findings(goal));
     let state = merge.state();
-    let merged = merge.finish(start.elapsed()).await.map_err(|error| format_chain(&error))?;
+    let merged = merge.finish(start.elapsed()).await?;
     if previous != population {
-        let recorded = goals::record_population(&shared.database, &goal.name, population).await;
-        recorded.map_err(|error| format_chain(&error))?;
+        goals::record_population(&shared.database, &goal.name, population).await?;
     }
     Ok((state, merged))
-}
-
-/// Builds the error for the outer deadline. The query has ended by then, so writing its results is
-/// what took too long.
-fn write_timeout_error(goal: &Goal, limit: Duration) -> String {
-    format!(
-        "{}: results were not written within {} s: the database is slow or a table is locked",
-        goal.path.display(),
-        limit.as_secs()
-    )
 }
 
 /// Rejects an evaluation whose population has dropped to zero other than by removals. Such a
@@ -168,18 +181,14 @@ async fn check_population(
     shared: &ControllerContext,
     goal: &Goal,
     population: Option<i64>,
-) -> Result<Option<i64>, String> {
-    let previous = goals::population(&shared.database, &goal.name)
-        .await
-        .map_err(|error| format_chain(&error))?;
+) -> Result<Option<i64>, EvaluationError> {
+    let previous = goals::population(&shared.database, &goal.name).await?;
     if let Some(before) = previous
         && before > 0
         && population.is_some_and(|count| count <= 0)
-        && !goals::all_repositories_removed(&shared.database)
-            .await
-            .map_err(|error| format_chain(&error))?
+        && !goals::all_repositories_removed(&shared.database).await?
     {
-        return Err(format!("{NO_DATA_CODE}: the population dropped from {before} to zero"));
+        return Err(EvaluationError::NoData { before });
     }
     Ok(previous)
 }
@@ -190,11 +199,11 @@ async fn collect_rows(
     params: MergeParams,
     mut batches: mpsc::Receiver<Vec<Violation>>,
     flood: &mut FloodGuard,
-) -> Result<FindingMerge, String> {
+) -> trued_db::Result<FindingMerge> {
     let mut merge = FindingMerge::new(&shared.database, params);
     while let Some(rows) = batches.recv().await {
         flood.count(rows.len()).await;
-        merge.add(&rows).await.map_err(|error| format_chain(&error))?;
+        merge.add(&rows).await?;
     }
     Ok(merge)
 }
@@ -325,14 +334,11 @@ async fn report_failure(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::path::Path;
-    use trued_goals::SqlEngine;
 
     #[test]
     fn write_timeout_does_not_blame_query() {
-        let text = "-- summary: X.\n--\nSELECT 'a' AS key;\n";
-        let goal = Goal::parse(Path::new("x.sql"), text, SqlEngine::Sqlite).unwrap();
-        let message = write_timeout_error(&goal, Duration::from_secs(45));
+        let limit = Duration::from_secs(45);
+        let message = EvaluationError::WriteTimeout { path: "x.sql".into(), limit }.to_string();
         assert!(message.starts_with("x.sql: results were not written within 45 s"), "{message}");
     }
 }

@@ -12,7 +12,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use trued_db::{Result, change_probes, circuit_breakers};
+use trued_db::Result;
+use trued_db::reconcile::{change_probes, circuit_breakers};
 use trued_goals::Goal;
 use trued_model::Timestamp;
 use trued_model::goal::{GoalEvent, GoalStatus};

@@ -10,7 +10,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
-use trued_db::{drains, owners};
+use trued_db::storage::owners;
+use trued_db::topology::drains;
 use trued_model::goal::GoalEvent;
 use trued_model::humanize::format_count;
 use trued_model::id::RepositoryId;

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
-use trued_db::history::{self, HistoryTable, RoutineHistory};
-use trued_db::removal_markers;
-use trued_db::repositories::forking;
+use trued_db::reconcile::history::{self, HistoryTable, RoutineHistory};
+use trued_db::storage::removal_markers;
+use trued_db::storage::repositories::forking;
 use trued_model::Timestamp;
 use trued_model::push::UNDO_RETENTION_DAYS;
 use trued_runtime::periodic::Ticker;
@@ -28,11 +28,17 @@ const CATCH_UP_INTERVAL: Duration = Duration::from_secs(5);
 const BATCH_PAUSE: Duration = Duration::from_millis(20);
 /// Minimum retention of attempts. Hourly attempt limits need the last hour's history.
 const MIN_ATTEMPT_RETENTION: Duration = Duration::from_hours(2);
+/// Routine successes are most of a large fleet's history, and each replica records its last check.
+const MAX_ROUTINE_RETENTION: Duration = Duration::from_hours(3 * 24);
+/// Twenty goals evaluated every two minutes produce 430,000 rows in this time.
+const MAX_EVALUATION_RETENTION: Duration = Duration::from_hours(30 * 24);
 /// Minimum retention of destructive actions. Daily budgets need the last day's.
 const MIN_DESTRUCTIVE_RETENTION: Duration = Duration::from_hours(48);
 /// Retention of observations. Only the last minute is used, but a day shows operators which
 /// observers existed.
 const OBSERVATION_RETENTION: Duration = Duration::from_hours(24);
+/// Bounds the outbox of a webhook that is down, which evaluations fill without any user activity.
+const FLEET_EVENT_RETENTION: Duration = Duration::from_hours(24);
 
 /// Deletes expired rows periodically until stopped.
 pub(crate) async fn run(shared: Arc<ControllerContext>, stop: CancellationToken) {
@@ -90,7 +96,8 @@ async fn round(
         more |= expired >= MAX_BATCHES as u64 * BATCH_SIZE.unsigned_abs();
     }
 
-    let before = now - shared.settings.retention.maintenance.max(MIN_ATTEMPT_RETENTION);
+    let before =
+        now - shared.settings.retention.history.clamp(MIN_ATTEMPT_RETENTION, MAX_ROUTINE_RETENTION);
     for (kind, from) in RoutineHistory::ALL.into_iter().zip(routine_from) {
         more |= expire_routine(shared, lease, kind, from, before).await;
     }
@@ -131,20 +138,22 @@ async fn expire_routine(
 
 fn retention_for(retention: &RetentionSettings, table: HistoryTable) -> Duration {
     match table {
-        HistoryTable::Findings => retention.findings,
-        HistoryTable::Attempts => retention.attempts.max(MIN_ATTEMPT_RETENTION),
-        HistoryTable::DestructiveActions => retention.attempts.max(MIN_DESTRUCTIVE_RETENTION),
-        HistoryTable::Evaluations => retention.evaluations,
+        HistoryTable::Findings | HistoryTable::Attempts => {
+            retention.history.max(MIN_ATTEMPT_RETENTION)
+        }
+        HistoryTable::DestructiveActions => retention.history.max(MIN_DESTRUCTIVE_RETENTION),
+        HistoryTable::Evaluations => {
+            retention.history.clamp(MIN_ATTEMPT_RETENTION, MAX_EVALUATION_RETENTION)
+        }
         HistoryTable::Pushes => Duration::from_hours(24) * UNDO_RETENTION_DAYS,
         HistoryTable::Audit => retention.audit,
         HistoryTable::Observations => OBSERVATION_RETENTION,
+        HistoryTable::FleetEvents => FLEET_EVENT_RETENTION,
         HistoryTable::Traffic | HistoryTable::RequestMinutes | HistoryTable::FileserverMinutes => {
             retention.traffic
         }
         // The audit log keeps the record of these.
-        HistoryTable::ApiTokens
-        | HistoryTable::GitTokens
-        | HistoryTable::JoinTokens
+        HistoryTable::Tokens
         | HistoryTable::SshKeys
         | HistoryTable::Sessions
         | HistoryTable::Exceptions => Duration::ZERO,
@@ -187,8 +196,8 @@ mod tests {
     #[test]
     fn destructive_actions_last_as_long_as_attempts_but_at_least_two_days() {
         for (configured, kept) in [(1, 48), (100, 100)] {
-            let attempts = Duration::from_hours(configured);
-            let settings = RetentionSettings { attempts, ..RetentionSettings::default() };
+            let history = Duration::from_hours(configured);
+            let settings = RetentionSettings { history, ..RetentionSettings::default() };
             let retention = retention_for(&settings, HistoryTable::DestructiveActions);
             assert_eq!(retention, Duration::from_hours(kept));
         }

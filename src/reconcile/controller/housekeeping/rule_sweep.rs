@@ -9,9 +9,10 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use trued_db::labels::{self, LabelOwner};
-use trued_db::restrictions::{self, RuleResults};
-use trued_db::{Database, Result, fileservers};
+use trued_db::policy::restrictions::{self, RuleResults};
+use trued_db::topology::fileservers;
+use trued_db::topology::labels::{self, LabelOwner};
+use trued_db::{Database, Result};
 use trued_goals::Goal;
 use trued_model::Timestamp;
 use trued_model::id::{FileserverId, RackId, RepositoryId};

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use trued_db::fileservers::HealthAssessment;
-use trued_db::routing::PeerReport;
+use trued_db::serving::routing::PeerReport;
+use trued_db::topology::fileservers::HealthAssessment;
 use trued_model::Timestamp;
 use trued_model::fleet::{DiskState, Fileserver, Health, Intent};
 use trued_model::id::FileserverId;

@@ -8,8 +8,11 @@
 
 use std::collections::BTreeSet;
 
-use trued_db::inventory::{self, InventoryDiff};
-use trued_db::{Database, DatabaseError, attempts, fileservers, repositories};
+use trued_db::reconcile::attempts;
+use trued_db::storage::inventory::{self, InventoryDiff};
+use trued_db::storage::repositories;
+use trued_db::topology::fileservers;
+use trued_db::{Database, DatabaseError};
 use trued_model::fleet::ReplicaState;
 use trued_model::grant::Endpoint;
 use trued_model::id::{FileserverId, RepositoryId};

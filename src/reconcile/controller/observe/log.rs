@@ -1,6 +1,6 @@
 //! The log lines and events that report changes of a fileserver's state.
 
-use trued_db::fileservers::HealthAssessment;
+use trued_db::topology::fileservers::HealthAssessment;
 use trued_model::fleet::{DiskState, Fileserver, Health, Intent};
 use trued_model::id::FileserverId;
 use trued_model::wire::AgentStatus;

@@ -4,8 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use trued_db::disk_replacement::{self, Acceptance};
-use trued_db::{Database, fileservers};
+use trued_db::Database;
+use trued_db::topology::disk_replacement::{self, Acceptance};
+use trued_db::topology::fileservers;
 use trued_model::fleet::{Fileserver, Health};
 use trued_model::id::FileserverId;
 use trued_rpc::AgentClient;
@@ -45,13 +46,19 @@ impl HeartbeatMonitor {
         if monitored.accepting.as_ref().is_some_and(|task| !task.is_finished()) {
             return;
         }
-        let task = accept(Arc::clone(&self.shared), id, monitored.row.name.clone());
+        let task =
+            accept(Arc::clone(&self.shared), self.agents.clone(), id, monitored.row.name.clone());
         monitored.accepting = Some(self.agent_updates.spawn(task));
     }
 }
 
-async fn accept(shared: Arc<ControllerContext>, id: FileserverId, name: String) {
-    let sources = Box::pin(confirm_sources(&shared.database, &shared.agents));
+async fn accept(
+    shared: Arc<ControllerContext>,
+    agents: AgentClient,
+    id: FileserverId,
+    name: String,
+) {
+    let sources = Box::pin(confirm_sources(&shared.database, &agents));
     match Box::pin(disk_replacement::accept(&shared.database, id, sources)).await {
         Ok(Acceptance::NotRequested) => {}
         Ok(Acceptance::Postponed(replicas)) => tracing::warn!(
@@ -106,15 +113,18 @@ mod tests {
         fixture.report_problem("fs-4", "the disk is failing");
         fixture.revive("fs-5");
         fixture.kill("fs-6");
-        let shared = fixture.controller(fast_settings()).await.into_context();
+        let controller = fixture.controller(fast_settings()).await;
+        let agents = controller.agents.clone();
+        let shared = controller.into_context();
         let healthy = "SELECT count(*) FROM replicas WHERE in_sync";
-        accept(Arc::clone(&shared), fixture.ids[0], "fs-1".to_owned()).await;
+        accept(Arc::clone(&shared), agents.clone(), fixture.ids[0], "fs-1".to_owned()).await;
         assert_eq!(fixture.query_i64(healthy).await, 5);
 
         fixture.execute("UPDATE fileservers SET compared_start_id = 'start-2' WHERE id = 5").await;
         fixture
             .wait_until("the disk is accepted", async |fixture| {
-                accept(Arc::clone(&shared), fixture.ids[0], "fs-1".to_owned()).await;
+                accept(Arc::clone(&shared), agents.clone(), fixture.ids[0], "fs-1".to_owned())
+                    .await;
                 fixture.query_i64(healthy).await == 4
             })
             .await;

@@ -1,6 +1,7 @@
 //! Records the replicas in an agent's quarantine, so that goals can purge them later.
 
-use trued_db::{Database, quarantine};
+use trued_db::Database;
+use trued_db::storage::quarantine;
 use trued_model::grant::Endpoint;
 use trued_model::id::FileserverId;
 use trued_model::wire::query::QuarantineQuery;
@@ -8,15 +9,14 @@ use trued_model::wire::{calls, scope};
 use trued_rpc::AgentClient;
 
 use super::inventory::CompareError;
-use crate::ControllerContext;
 
 /// Quarantine entries requested from the agent per page.
 const QUARANTINE_PAGE_SIZE: usize = 5_000;
 
 /// Records quarantined replicas. A failure can wait for the next hourly listing, because entries
 /// are kept for a week by default.
-pub(super) async fn sync(shared: &ControllerContext, id: FileserverId, target: &Endpoint) {
-    match record_all(&shared.database, &shared.agents, id, target).await {
+pub(super) async fn sync(db: &Database, agents: &AgentClient, id: FileserverId, target: &Endpoint) {
+    match record_all(db, agents, id, target).await {
         Ok(0) => {}
         Ok(new) => {
             tracing::info!(fileserver.name = target.name, new, "recorded quarantined replicas");

@@ -7,10 +7,11 @@ use std::sync::Arc;
 
 use tokio::sync::{Mutex, Semaphore};
 use tokio::task::JoinSet;
-use trued_db::traffic_minutes;
+use trued_db::serving::traffic_minutes;
 use trued_model::fleet::Fileserver;
 use trued_model::wire::query::TrafficQuery;
 use trued_model::wire::{AgentStatus, calls, scope};
+use trued_rpc::AgentClient;
 
 use crate::ControllerContext;
 
@@ -33,13 +34,14 @@ struct Position {
 /// Runs the collections of all fileservers.
 pub(crate) struct TrafficCollector {
     shared: Arc<ControllerContext>,
+    agents: AgentClient,
     writes: Arc<Semaphore>,
     tasks: JoinSet<()>,
 }
 
 impl TrafficCollector {
-    pub(crate) fn new(shared: Arc<ControllerContext>) -> Self {
-        Self { shared, writes: Arc::new(Semaphore::new(MAX_WRITES)), tasks: JoinSet::new() }
+    pub(crate) fn new(shared: Arc<ControllerContext>, agents: AgentClient) -> Self {
+        Self { shared, agents, writes: Arc::new(Semaphore::new(MAX_WRITES)), tasks: JoinSet::new() }
     }
 
     /// Starts a collection if the status shows new traffic and none is running for the fileserver.
@@ -64,16 +66,15 @@ impl TrafficCollector {
         }
 
         let shared = Arc::clone(&self.shared);
+        let agents = self.agents.clone();
         let writes = Arc::clone(&self.writes);
         let id = fileserver.id;
         let target = fileserver.endpoint();
         self.tasks.spawn(async move {
             let result = async {
                 let query = TrafficQuery { since, now: shared.now() };
-                let minutes = shared
-                    .agents
-                    .call(calls::ListTraffic, &target, scope::Fileserver, &query)
-                    .await?;
+                let minutes =
+                    agents.call(calls::ListTraffic, &target, scope::Fileserver, &query).await?;
                 let _permit = writes.acquire().await?;
                 traffic_minutes::record(&shared.database, id, &minutes).await?;
                 Ok::<_, Box<dyn std::error::Error + Send + Sync>>(())

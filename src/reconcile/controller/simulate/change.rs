@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use tokio::sync::mpsc;
-use trued_db::{Database, candidates, fileservers, repositories};
+use trued_db::Database;
+use trued_db::reconcile::candidates;
+use trued_db::topology::fileservers;
 use trued_goals::Goal;
 use trued_goals::file::GoalKind;
 use trued_goals::session::GoalEvaluator;
@@ -16,11 +18,9 @@ use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::simulation::{
     NewFileserver, Scenario, SimulationError, SimulationReport, resolve_places,
 };
-use trued_model::step::Step;
 use trued_planner::Repair;
-use trued_revisions::Definitions;
+use trued_revisions::{Definitions, count_lowered};
 
-use super::steps;
 use super::world::World;
 use crate::ControllerSettings;
 
@@ -134,7 +134,7 @@ impl Change {
     pub(super) fn alters(&self, name: &str) -> bool {
         let [old, new] = [&self.current, &self.proposed].map(|definitions| {
             let repair = definitions.goals.get(name).and_then(|goal| definitions.repair_of(goal));
-            (repair.map(|repair| &repair.throttle), definitions.policy.limits.in_flight)
+            (repair.map(|repair| &repair.throttle), definitions.policy.fleet_in_flight)
         });
         self.is_changed(name) || old != new
     }
@@ -163,11 +163,8 @@ impl Change {
     fn simulates(&self, definitions: &Definitions, goal: &Goal) -> bool {
         goal.is_enforced_placement_rule()
             || definitions.repair_of(goal).is_some_and(|repair| {
-                let properties = repair.step.properties();
-                let is_counted = properties.is_destructive
-                    || properties.runs_program
-                    || repair.step == Step::Notify;
-                steps::changes_placement(repair.step) || (is_counted && self.is_changed(&goal.name))
+                let is_counted = repair.step.may_delete() || repair.step.only_reports();
+                repair.step.changes_placement() || (is_counted && self.is_changed(&goal.name))
             })
     }
 
@@ -261,34 +258,16 @@ impl Change {
         goal: &Goal,
         repair: &Repair,
         rows: &[Violation],
-    ) -> trued_db::Result<Option<usize>> {
-        if repair.step != Step::SetReplication {
-            return Ok(self.is_destructive(repair).then_some(rows.len()));
+    ) -> trued_db::Result<Option<u64>> {
+        if !repair.step.sets_factor() {
+            return Ok(repair.can_delete(&self.harmless).then_some(rows.len() as u64));
         }
-        let minimum = self.proposed.policy.replication.minimum;
-        let mut is_destructive = goal.budget.declares_destruction();
-        let mut lowered = 0;
-        for chunk in rows.chunks(1_000) {
-            let desired: BTreeMap<_, _> = chunk
-                .iter()
-                .filter_map(|row| row.subject.repository().zip(desired_replicas(&row.evidence)))
-                .collect();
-            let ids: Vec<_> = desired.keys().copied().collect();
-            for repository in repositories::by_ids(db, &ids).await? {
-                let to = desired.get(&repository.id);
-                let to = to.filter(|to| **to < repository.replication_factor);
-                is_destructive |= to.is_some();
-                lowered += usize::from(to.is_some_and(|to| *to >= minimum));
-            }
-        }
-        Ok(is_destructive.then_some(lowered))
-    }
-
-    fn is_destructive(&self, repair: &Repair) -> bool {
-        match &repair.program {
-            Some(program) => !self.harmless.contains(program),
-            None => repair.step.properties().is_destructive,
-        }
+        let desired = rows
+            .iter()
+            .filter_map(|row| row.subject.repository().zip(desired_replicas(&row.evidence)))
+            .collect();
+        let lowered = count_lowered(db, &desired, self.proposed.policy.replication.minimum).await?;
+        Ok(lowered.to_confirm(goal))
     }
 
     pub(super) async fn apply_scenario(

@@ -13,7 +13,7 @@ use trued_model::simulation::{
 };
 use trued_model::{ByteSize, Millis, Timestamp};
 use trued_planner::file::LimitScope;
-use trued_planner::limits::FLEET_IN_FLIGHT;
+use trued_planner::limits::{FLEET_IN_FLIGHT, LimitKey, limit_name};
 
 use super::change::Change;
 use super::ledger::{Action, Kind};
@@ -180,11 +180,17 @@ fn tightest_limit(actions: &[&Action], outcome: &Outcome) -> Option<Bound> {
     for Action { attempt, took, weight, .. } in actions.iter().copied() {
         let Some(repair) = outcome.repairs.get(&attempt.repair) else { continue };
         let throttle = &repair.throttle;
-        let limit = |key: &str| format!("{}.{key}", repair.name);
+        let limit = |key: &str| limit_name(&repair.name, key);
         let minute = Duration::from_mins(1);
         let fleet = (LimitScope::Fleet, 0);
         occupy(FLEET_IN_FLIGHT.to_owned(), fleet, *took, outcome.fleet_in_flight, *weight);
-        occupy(limit("starts_per_minute"), fleet, minute, throttle.starts_per_minute, *weight);
+        occupy(
+            limit(LimitKey::STARTS_PER_MINUTE),
+            fleet,
+            minute,
+            throttle.starts_per_minute,
+            *weight,
+        );
         let mut places = BTreeSet::from([fleet]);
         for id in attempt.plan.source_id.into_iter().chain(attempt.plan.destination_id) {
             places.insert((LimitScope::Fileserver, id.0));
@@ -192,17 +198,17 @@ fn tightest_limit(actions: &[&Action], outcome: &Outcome) -> Option<Bound> {
         }
         for place in places {
             let (key, slots) = match place.0 {
-                LimitScope::Fileserver => ("per_fileserver", throttle.per_fileserver),
-                LimitScope::Rack => ("per_rack", throttle.per_rack),
-                LimitScope::Fleet => ("in_flight", throttle.in_flight),
+                LimitScope::Fileserver => (LimitKey::PER_FILESERVER, throttle.per_fileserver),
+                LimitScope::Rack => (LimitKey::PER_RACK, throttle.per_rack),
+                LimitScope::Fleet => (LimitKey::IN_FLIGHT, throttle.in_flight),
             };
             occupy(limit(key), place, *took, slots, *weight);
             if let Some(slots) = throttle.byte_slots(place.0, attempt.plan.bytes) {
-                occupy(limit("bytes_per_fileserver"), place, *took, slots, *weight);
+                occupy(limit(LimitKey::BYTES_PER_FILESERVER), place, *took, slots, *weight);
             }
         }
         if *took > outcome.interval && attempt.plan.bytes_per_second > 0 {
-            throttled.insert((*took, limit("bytes_per_second")));
+            throttled.insert((*took, limit(LimitKey::BYTES_PER_SECOND)));
         }
     }
     let slots = times.into_iter().map(|((limit, _), time)| (Duration::from_micros(time), limit));

@@ -4,8 +4,11 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use trued_db::Database;
+use trued_db::reconcile::circuit_breakers;
 use trued_db::simulation::spread_repositories;
-use trued_db::{Database, circuit_breakers, drains, repositories};
+use trued_db::storage::repositories;
+use trued_db::topology::drains;
 use trued_goals::{Goal, SqlEngine};
 use trued_model::finding::Subject;
 use trued_model::id::RepositoryId;

@@ -3,11 +3,14 @@
 
 use futures::future::join_all;
 use tokio::sync::Mutex;
-use trued_db::purges::{self, PendingPurge, PurgeDecision};
-use trued_db::removals::{self, QuarantineRecord, RemovalDecision};
-use trued_db::removed_replicas::{self, RemovedReplica};
-use trued_db::replicas::{self, PackStats, ReplicaMeasurement, WriteOutcome};
-use trued_db::{Database, DatabaseError, bases, fileservers, maintenance, repositories};
+use trued_db::storage::guards::WriteOutcome;
+use trued_db::storage::purges::{self, PendingPurge, PurgeDecision};
+use trued_db::storage::removals::{self, QuarantineRecord, RemovalDecision};
+use trued_db::storage::removed_replicas::{self, RemovedReplica};
+use trued_db::storage::replicas::{self, PackStats, ReplicaMeasurement};
+use trued_db::storage::{bases, maintenance, repositories};
+use trued_db::topology::fileservers;
+use trued_db::{Database, DatabaseError};
 use trued_model::ByteSize;
 use trued_model::attempt::Attempt;
 use trued_model::base::SharedBase;
@@ -16,21 +19,6 @@ use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::step::Step;
 
 use super::ledger::{Effect, Kind};
-
-pub(super) const fn changes_placement(step: Step) -> bool {
-    matches!(
-        step,
-        Step::Replicate
-            | Step::Move
-            | Step::MoveRemoved
-            | Step::Remove
-            | Step::Resume
-            | Step::Purge
-            | Step::Resync
-            | Step::SetReplication
-            | Step::RemoveRepository
-    )
-}
 
 /// What concurrent attempts share. Each has its own repository, so none changes another's rows.
 struct Batch {
@@ -60,42 +48,55 @@ pub(super) async fn perform_all(
 
 async fn perform(db: &Database, batch: &Batch, attempt: &Attempt) -> trued_db::Result<Effect> {
     let plan = &attempt.plan;
-    if let Some(change) = plan.factor_change {
-        if change.from == change.to {
-            return Err(refusal(format!("the replication factor is already {}", change.to)));
-        }
-        repositories::apply_factor_change(db, attempt).await?;
-        return Ok(Effect::new(if change.lowers() { Kind::Lowered } else { Kind::Raised }));
-    }
-    if let (Step::RemoveRepository, Some(id)) = (plan.step, plan.repository_id) {
-        repositories::remove(db, id).await?;
-        return Ok(Effect::new(Kind::RepositoryRemoved));
-    }
-    let (Some(id), Some(target)) = (plan.repository_id, plan.destination_id) else {
-        return Err(refusal("the plan has no replica"));
-    };
+    let id = plan.repository_id.ok_or_else(|| refusal("the plan has no repository"))?;
     let replicas: Vec<_> =
         batch.replicas.iter().filter(|replica| replica.repository_id == id).cloned().collect();
     let has_base = replicas.iter().any(|replica| replica.base.is_some());
     let _turn = if has_base { Some(batch.bases.lock().await) } else { None };
-    let step = StepRun { db, batch, attempt, id, target, replicas };
-    match (plan.step, step.replica().map(|replica| replica.state)) {
-        (Step::Purge, _) => step.purge().await,
-        (Step::MoveRemoved, _) => step.move_removed().await,
-        (Step::Replicate, _) if plan.source_id.is_none() => {
+    let on_replica = || -> trued_db::Result<_> {
+        let target = plan.destination_id.ok_or_else(|| refusal("the plan has no replica"))?;
+        Ok(StepRun { db, batch, attempt, id, target, replicas })
+    };
+    match plan.step {
+        Step::Replicate if plan.source_id.is_none() => {
+            let target = on_replica()?.target;
             written(replicas::reinstate(db, id, target, attempt.epoch).await?)?;
             Ok(Effect::new(Kind::Other))
         }
-        (Step::Replicate, _) => step.copy(None).await,
-        (Step::Move, _) => step.copy(attempt.plan.vacated(&attempt.subject)).await,
-        (Step::Resync, _) => step.resync().await,
-        (Step::Resume, Some(ReplicaState::Creating)) => {
-            written(replicas::abandon_copy(db, id, target, attempt.epoch).await?)?;
-            Ok(Effect::new(Kind::Other))
+        Step::Replicate | Step::Move => on_replica()?.copy(plan.vacated(&attempt.subject)).await,
+        Step::MoveRemoved => on_replica()?.move_removed().await,
+        Step::Resync => on_replica()?.resync().await,
+        Step::Resume => on_replica()?.resume().await,
+        Step::Remove => on_replica()?.remove().await,
+        Step::Purge => on_replica()?.purge().await,
+        Step::SetReplication => set_factor(db, attempt).await,
+        Step::RemoveRepository => {
+            repositories::remove(db, id).await?;
+            Ok(Effect::new(Kind::RepositoryRemoved))
         }
-        (Step::Remove, _) | (Step::Resume, Some(ReplicaState::Removing)) => step.remove().await,
-        _ => Err(refusal("no interrupted operation is left to resume")),
+        Step::Verify
+        | Step::Scrub
+        | Step::Repack
+        | Step::PurgeUnreachable
+        | Step::RecoverPush
+        | Step::BackUp
+        | Step::VerifyBackup
+        | Step::ExpireBackups
+        | Step::ReconcileLfs
+        | Step::ScrubLfs
+        | Step::PullMirror
+        | Step::Notify
+        | Step::Exec => Err(refusal("the step changes no placement")),
     }
+}
+
+async fn set_factor(db: &Database, attempt: &Attempt) -> trued_db::Result<Effect> {
+    let change = attempt.plan.factor_change.ok_or_else(|| refusal("the plan has no factor"))?;
+    if change.from == change.to {
+        return Err(refusal(format!("the replication factor is already {}", change.to)));
+    }
+    repositories::apply_factor_change(db, attempt).await?;
+    Ok(Effect::new(if change.lowers() { Kind::Lowered } else { Kind::Raised }))
 }
 
 fn refusal(reason: impl Into<String>) -> DatabaseError {
@@ -208,7 +209,7 @@ impl StepRun<'_> {
         let pack_stats = Some(PackStats { base, ..PackStats::default() });
         let measured = ReplicaMeasurement { pack_stats, ..self.measurement(repository) };
         let version = repository.version;
-        written(replicas::finish_move(db, id, version, epoch, &measured, leaving).await?)?;
+        written(replicas::finish_copy(db, id, version, epoch, &measured, leaving).await?)?;
         let kind = if leaving.is_some() { Kind::Moved } else { Kind::Created };
         Ok(Effect { stored: own, shared, ..Effect::new(kind) })
     }
@@ -223,6 +224,18 @@ impl StepRun<'_> {
         let measured = [self.measurement(repository)];
         written(replicas::record(db, id, repository.version, epoch, &measured).await?)?;
         Ok(Effect::new(Kind::Other))
+    }
+
+    async fn resume(&self) -> trued_db::Result<Effect> {
+        let Self { db, id, target, attempt, .. } = *self;
+        match self.replica().map(|replica| replica.state) {
+            Some(ReplicaState::Creating) => {
+                written(replicas::abandon_copy(db, id, target, attempt.epoch).await?)?;
+                Ok(Effect::new(Kind::Other))
+            }
+            Some(ReplicaState::Removing) => self.remove().await,
+            _ => Err(refusal("no interrupted operation is left to resume")),
+        }
     }
 
     async fn remove(&self) -> trued_db::Result<Effect> {

@@ -3,24 +3,25 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use trued_db::policy::fleet_settings;
+use trued_db::reconcile::circuit_breakers;
+use trued_db::reconcile::programs;
 use trued_db::scratch::ScratchDatabase;
 use trued_db::simulation::{SimulationDatabase, Snapshot};
-use trued_db::{circuit_breakers, fileservers, fleet_settings, repositories};
+use trued_db::storage::repositories;
+use trued_db::topology::fileservers;
 use trued_goals::session::GoalEvaluator;
 use trued_model::circuit_breaker::{BreakerObservation, REBUILT, REBUILT_CAUSE};
 use trued_model::event::{FleetEventKind, GoalFilter};
 use trued_model::goal::Severity;
-use trued_model::grant::Role;
 use trued_model::revision::DefinitionFiles;
 use trued_model::simulation::{Scenario, SimulationError, SimulationReport};
 use trued_revisions::Definitions;
-use trued_rpc::AgentClient;
-use trued_testkit::mtls::credentials;
 use trued_testkit::on_each_engine;
 
 use super::Simulator;
 use crate::ControllerSettings;
-use crate::testing::{CONTROLLER_SEED, ControllerFixture, setup};
+use crate::testing::{ControllerFixture, setup};
 
 mod gate;
 mod relational;
@@ -50,7 +51,6 @@ async fn fleet_in(scratch: ScratchDatabase, servers: u8, repositories: usize) ->
         fixture.db().clone(),
         GoalEvaluator::new(fixture.db().url()).unwrap(),
         ControllerSettings::default(),
-        AgentClient::new(&credentials("c", Role::Controller, CONTROLLER_SEED)).unwrap(),
     );
     Fleet { fixture, simulator }
 }
@@ -121,7 +121,7 @@ async fn work_that_waits_for_a_weekly_window_is_planned_and_reported() {
     let fleet = fleet(4, 2).await;
     let now = fleet.fixture.db().now().await.unwrap();
     let window = ["MON 01:00-02:00 UTC", "THU 01:00-02:00 UTC"]
-        .map(|text| text.parse::<trued_model::window::Window>().unwrap())
+        .map(|text| text.parse::<trued_goals::window::Window>().unwrap())
         .into_iter()
         .max_by_key(|window| window.closed_until(now))
         .unwrap();
@@ -137,6 +137,8 @@ on_each_engine! {
     async fn copy_has_the_same_rows(scratch) {
         let Fleet { fixture, .. } = fleet_in(scratch, 4, 0).await;
         let ids = [fixture.repository("a", 3, 3).await, fixture.repository("b", 3, 2).await];
+        let declared = programs::Programs::from([("page".to_owned(), true)]);
+        programs::replace(fixture.db(), "fs-1", &declared).await.unwrap();
         let copy = SimulationDatabase::create().await.unwrap();
         let snapshot = Snapshot::read(fixture.db(), &copy, None).await.unwrap();
         copy.restore(&snapshot).await.unwrap();
@@ -153,6 +155,7 @@ on_each_engine! {
                 repositories::replicas_of(live, &[id]).await.unwrap()
             );
         }
+        assert_eq!(programs::all(copy).await.unwrap(), declared);
         let copied = fileservers::all(copy).await.unwrap();
         assert_eq!(copied.len(), 4);
         assert!(copied.iter().all(|server| server.keys.is_empty()), "components are private");
@@ -232,7 +235,7 @@ async fn notifications_are_counted_if_a_webhook_matches_and_otherwise_blocked() 
     let filter = GoalFilter { goals: Vec::new(), min_severity: Severity::Low };
     let kind = FleetEventKind::Notification;
     let db = fleet.fixture.db();
-    trued_db::webhook_events::subscribe(db, "chat", kind, Some(&filter)).await.unwrap();
+    trued_db::webhook_events::subscriptions::subscribe(db, "chat", &[kind], &filter).await.unwrap();
     let report = fleet.plan(&goals).await;
     assert_eq!(report.notifications, 2, "{report:#?}");
     assert!(report.blocked.is_empty() && report.deleted.is_empty(), "{report:#?}");

@@ -6,9 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::try_join_all;
+use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
+use trued_db::reconcile::{attempts, circuit_breakers, goals};
 use trued_db::simulation::SimulationDatabase;
-use trued_db::{Database, DatabaseError, attempts, circuit_breakers, fileservers, goals};
+use trued_db::topology::fileservers;
+use trued_db::{Database, DatabaseError};
 use trued_goals::SqlEngine;
 use trued_goals::session::GoalEvaluator;
 use trued_model::attempt::{Attempt, AttemptEvent, AttemptOutcome};
@@ -22,15 +25,16 @@ use trued_model::{ByteSize, Timestamp};
 use trued_notify::{AttemptNotifier, ReconcileTrigger};
 use trued_planner::RepairSet;
 use trued_revisions::{ActiveDefinitions, Definitions};
+use trued_runtime::clock::DatabaseClock;
 
 use super::ledger::{Action, Effect, Kind, Ledger};
 use super::sample::{Weights, scale};
 use super::{Simulator, steps};
+use crate::ControllerContext;
 use crate::dispatch::{self, DispatchState};
 use crate::evaluate::candidate_set::CandidateRefresher;
 use crate::evaluate::one_goal::{self, EvaluationRequest, EvaluationResult};
 use crate::housekeeping::rule_sweep;
-use crate::{Controller, ControllerContext};
 
 /// Rate of a transfer that no bandwidth limit applies to.
 const ASSUMED_RATE: ByteSize = ByteSize::mib(100);
@@ -132,8 +136,8 @@ impl World {
         goals: BTreeSet<String>,
     ) -> trued_db::Result<Self> {
         let db = scratch.database();
-        trued_db::fleet_settings::set_factors(db, live.policy.replication).await?;
-        let harmless = trued_db::programs::harmless(db).await?;
+        trued_db::policy::fleet_settings::set_factors(db, live.policy.replication).await?;
+        let harmless = trued_db::reconcile::programs::harmless(db).await?;
         let mut definitions =
             Definitions::parse(live.revision, live.files.clone(), SqlEngine::Sqlite);
         let (goals, missing): (BTreeSet<_>, BTreeSet<_>) =
@@ -153,22 +157,25 @@ impl World {
 
         let active = ActiveDefinitions::fixed(definitions);
         let definitions = active.current();
-        let controller = Controller {
-            name: ACTOR.to_owned(),
+        let context = Arc::new(ControllerContext {
+            holder: ACTOR.to_owned(),
             settings: simulator.settings.clone(),
             database: db.clone(),
             source: GoalEvaluator::new(db.url())
-                .map_err(|error| DatabaseError::Rejected(error.message))?,
+                .map_err(|error| DatabaseError::Rejected(error.message))?
+                .with_session_reuse(),
             definitions: active,
-            agents: simulator.agents.clone(),
-            previous_agents: None,
+            fleet_id: ACTOR.to_owned(),
             notifier: AttemptNotifier::in_process(),
             trigger: ReconcileTrigger::new(),
             metrics: Arc::default(),
             // The same question gets the same answer.
             rng: Arc::new(Rng::new(0)),
-        };
-        let context = controller.into_context();
+            reachability: parking_lot::Mutex::new(None),
+            events: watch::Sender::default(),
+            clock: DatabaseClock::default(),
+            scan_pass_started: Notify::new(),
+        });
         // No heartbeats run here. An empty record keeps the startup circuit breaker from tripping.
         context.update_reachability(|_| ());
 
@@ -177,7 +184,7 @@ impl World {
         unapproved.extend([START, PARTITIONED, REBUILT].map(str::to_owned));
         let now = db.now().await?;
 
-        let overrides = definitions.temporary_limits(&trued_db::exceptions::all(db).await?);
+        let overrides = definitions.temporary_limits(&trued_db::policy::exceptions::all(db).await?);
         let limits = definitions.limits(&overrides);
         let repairs = limits.repairs();
         let fleet_in_flight = limits.fleet_in_flight();
@@ -416,7 +423,7 @@ impl World {
                 || attempt.plan.repository_id.is_some_and(|id| self.ledger.is_contested(id))
             {
                 self.give_up(attempt, None).await?;
-            } else if steps::changes_placement(attempt.plan.step) {
+            } else if attempt.plan.step.changes_placement() {
                 placing.push(ended);
             } else {
                 // The effect is unknown, so the goal would keep returning the subject.
@@ -435,7 +442,7 @@ impl World {
         match repair.and_then(|repair| repair.program.as_ref()) {
             Some(program) if self.harmless.contains(program) => Kind::HarmlessProgram,
             Some(_) => Kind::Program,
-            None if attempt.plan.step == Step::Notify => Kind::Notified,
+            None if attempt.plan.step.only_reports() => Kind::Notified,
             None => Kind::Deleted,
         }
     }
@@ -503,8 +510,7 @@ impl World {
         event: AttemptEvent,
         backoff: Duration,
     ) -> trued_db::Result<()> {
-        let transferred =
-            event == AttemptEvent::Succeed && attempt.plan.step.properties().transfers_data;
+        let transferred = event == AttemptEvent::Succeed && attempt.plan.step.transfers_data();
         let bytes = if transferred { attempt.plan.bytes } else { ByteSize::ZERO };
         let outcome = AttemptOutcome { event, message: "simulated".to_owned(), bytes, blame: None };
         attempts::finish(self.database(), attempt.id, attempt.epoch, &outcome, backoff).await?;
@@ -584,7 +590,7 @@ pub(super) fn overhead(limits: [u32; 4], interval: Duration) -> Duration {
 
 fn transfer_time(attempt: &Attempt) -> Duration {
     let plan = &attempt.plan;
-    if !plan.step.properties().transfers_data || plan.source_id.is_none() {
+    if !plan.step.transfers_data() || plan.source_id.is_none() {
         return Duration::ZERO;
     }
     let rate = ByteSize::from_i64(plan.bytes_per_second).nonzero().unwrap_or(ASSUMED_RATE);

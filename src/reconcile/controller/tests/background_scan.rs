@@ -23,6 +23,7 @@ on_each_engine! {
         fixture.write_goal("four-replicas", OUT_OF_SCOPE_GOAL);
         fixture.repository("a/b", 3, 3).await;
         let mut settings = fast_settings();
+        settings.goals.schedule = "* * * * * *".parse().ok();
         settings.background_scan.batch_size = 1;
         settings.background_scan.interval = Duration::from_millis(300);
         let stop = fixture.run(settings).await;
@@ -44,6 +45,7 @@ on_each_engine! {
         fixture.repository("a/b", 3, 2).await;
         fixture.execute("UPDATE repositories SET replica_count = 3, rack_count = 3").await;
         let mut settings = fast_settings();
+        settings.goals.schedule = "* * * * * *".parse().ok();
         settings.background_scan.batch_size = 1;
         settings.background_scan.interval = Duration::from_millis(300);
         let stop = fixture.run(settings).await;

@@ -1,8 +1,8 @@
 //! Tests of the budget for the destructive repairs of an operator's goals.
 
 use super::{ControllerFixture, fast_settings, setup};
+use trued_db::reconcile::{attempts, budgets, circuit_breakers};
 use trued_db::testing::exceptions;
-use trued_db::{attempts, budgets, circuit_breakers};
 use trued_model::revision::{DefinitionFiles, RevisionFiles};
 use trued_revisions::ActiveDefinitions;
 use trued_testkit::on_each_engine;

@@ -5,9 +5,11 @@ use super::{ControllerFixture, MISSING_REPLICAS_GOAL, fast_settings, setup};
 use crate::ControllerSettings;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
+use trued_db::Database;
+use trued_db::reconcile::attempts;
+use trued_db::storage::repositories;
 use trued_db::testing::backlog::SyntheticBacklog;
 use trued_db::testing::exceptions;
-use trued_db::{Database, attempts, repositories};
 use trued_model::ByteSize;
 use trued_model::attempt::{AttemptEvent, AttemptOutcome};
 use trued_model::id::RepositoryId;
@@ -112,14 +114,16 @@ async fn worker(db: Database, poisoned: RepositoryId, log: AttemptLog) {
             let locked = locked(&db, id).await;
             log.lock().unwrap().push((id, attempt.number, locked));
             if id != poisoned {
-                let repaired = trued_db::replicas::ReplicaMeasurement {
+                let repaired = trued_db::storage::replicas::ReplicaMeasurement {
                     fileserver_id: attempt.plan.destination_id.unwrap(),
                     checksum: Some(trued_model::checksum::Checksum { key: 1, sum: [1; 32] }),
                     bytes: None,
                     pack_stats: None,
                     verified_generation: None,
                 };
-                trued_db::replicas::record(&db, id, 1, attempt.epoch, &[repaired]).await.unwrap();
+                trued_db::storage::replicas::record(&db, id, 1, attempt.epoch, &[repaired])
+                    .await
+                    .unwrap();
             }
             let done = AttemptOutcome {
                 event: AttemptEvent::Succeed,

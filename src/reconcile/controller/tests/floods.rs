@@ -5,8 +5,10 @@ use super::{
 };
 use crate::testing::fast_settings_with_grace;
 use std::time::Duration;
+use trued_db::reconcile::{attempts, circuit_breakers, goals, leases};
+use trued_db::report;
 use trued_db::testing::exceptions;
-use trued_db::{attempts, circuit_breakers, fileservers, goals, leases, report};
+use trued_db::topology::fileservers;
 use trued_model::circuit_breaker::{CircuitBreaker, PARTITIONED};
 use trued_model::fleet::Health;
 use trued_model::goal::GoalState;

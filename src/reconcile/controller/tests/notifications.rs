@@ -1,7 +1,8 @@
 //! Tests that dispatch starts a notification only if a webhook would get it.
 
 use super::{fast_settings, setup};
-use trued_db::{attempts, webhook_events};
+use trued_db::reconcile::attempts;
+use trued_db::webhook_events;
 use trued_model::event::{FleetEventKind, GoalFilter};
 use trued_model::goal::Severity;
 use trued_testkit::on_each_engine;
@@ -16,7 +17,7 @@ SELECT id AS repository_id FROM repositories
 
 async fn subscribe(db: &trued_db::Database, pattern: &str) {
     let filter = GoalFilter { goals: vec![pattern.parse().unwrap()], min_severity: Severity::Low };
-    webhook_events::subscribe(db, "chat", FleetEventKind::Notification, Some(&filter))
+    webhook_events::subscriptions::subscribe(db, "chat", &[FleetEventKind::Notification], &filter)
         .await
         .unwrap();
 }

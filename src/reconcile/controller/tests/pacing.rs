@@ -1,7 +1,8 @@
 //! Tests of when the operator's goals run, and that they hold up no other goal.
 
 use super::{ALWAYS_MET_GOAL, ControllerFixture, fast_settings, goal_state, setup};
-use trued_db::{Engine, goals};
+use trued_db::Engine;
+use trued_db::reconcile::goals;
 use trued_model::goal::{GoalEvent, GoalState};
 use trued_testkit::on_each_engine;
 

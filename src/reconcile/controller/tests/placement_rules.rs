@@ -1,7 +1,8 @@
 //! Tests that dispatch respects placement rules. No worker runs, so attempts stay queued.
 
 use super::{ControllerFixture, MISSING_REPLICAS_GOAL, fast_settings, setup};
-use trued_db::{attempts, findings, report};
+use trued_db::reconcile::attempts;
+use trued_db::report;
 use trued_model::id::RepositoryId;
 use trued_testkit::on_each_engine;
 
@@ -30,7 +31,7 @@ async fn attempt_on(fixture: &ControllerFixture, id: RepositoryId) -> (String, i
 /// Waits until a repository has findings, and reports show this text in every wait reason.
 async fn wait_for_reason(fixture: &ControllerFixture, id: RepositoryId, text: &str) {
     let is_shown = async |fixture: &ControllerFixture| {
-        let open = findings::for_repository(fixture.db(), id).await.unwrap();
+        let open = trued_db::testing::findings_of(fixture.db(), id).await.unwrap();
         for finding in &open {
             let found = report::activity::look_up_finding(fixture.db(), finding.id.0).await;
             let reason = found.unwrap().and_then(|found| found.open?.wait_reason);
@@ -96,7 +97,7 @@ on_each_engine! {
         let reason = "no fileserver is eligible for the replica: 2 excluded by goal \
                       archive-on-hdd, 3 already storing the repository";
         wait_for_reason(&fixture, id, reason).await;
-        let open = findings::for_repository(fixture.db(), id).await.unwrap();
+        let open = trued_db::testing::findings_of(fixture.db(), id).await.unwrap();
         assert_eq!(open.len(), 2, "the evacuation replaces the third replica");
         assert!(open.iter().all(|finding| finding.tries == 0));
         assert!(attempts::live(fixture.db()).await.unwrap().is_empty());

@@ -2,7 +2,8 @@
 
 use super::{ControllerFixture, fast_settings, setup};
 use std::time::Duration;
-use trued_db::{attempts, repositories};
+use trued_db::reconcile::attempts;
+use trued_db::storage::repositories;
 use trued_model::ByteSize;
 use trued_model::attempt::{AttemptEvent, AttemptOutcome};
 use trued_testkit::on_each_engine;

@@ -1,8 +1,8 @@
 //! Tests of maintenance windows.
 
 use super::{ControllerFixture, fast_settings, setup};
+use trued_db::reconcile::attempts;
 use trued_db::testing::exceptions;
-use trued_db::{attempts, findings};
 use trued_model::finding::Deferral;
 use trued_testkit::on_each_engine;
 
@@ -33,7 +33,7 @@ on_each_engine! {
         let repository = fixture.repository("a", 3, 2).await;
         let stop = fixture.run(fast_settings()).await;
         wait_until_held(&fixture, OUTSIDE_WINDOW).await;
-        let finding = findings::for_repository(fixture.db(), repository).await.unwrap().remove(0);
+        let finding = trued_db::testing::findings_of(fixture.db(), repository).await.unwrap().remove(0);
         let Some(Deferral::OutsideWindow { opens_at, .. }) = finding.deferral else {
             panic!("{finding:?}");
         };

@@ -11,10 +11,28 @@ use super::WebhookSettingsError;
 use crate::WebhookSettings;
 
 /// Name of the header that carries the timestamp and the HMAC of the timestamp and body.
-pub const SIGNATURE_HEADER: &str = "trued-signature";
+pub(super) const SIGNATURE_HEADER: &str = "trued-signature";
 
 /// Timeout for one delivery attempt.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Why a delivery attempt failed. The outbox stores the message, so it includes the cause.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum DeliveryError {
+    #[error("invalid payload in the event: {0}")]
+    InvalidPayload(serde_json::Error),
+    #[error("invalid ref updates in the event: {0}")]
+    InvalidRefUpdates(serde_json::Error),
+    #[error("{}: {error}", path.display())]
+    UnreadableKey { path: PathBuf, error: std::io::Error },
+    #[error("{} is empty", path.display())]
+    EmptyKey { path: PathBuf },
+    /// Described without the URL, which may contain a secret.
+    #[error("{0}")]
+    NoResponse(String),
+    #[error("the receiver returned {0}")]
+    Rejected(reqwest::StatusCode),
+}
 
 /// Signs and posts requests to one webhook.
 #[derive(Clone)]
@@ -46,13 +64,14 @@ impl WebhookClient {
     }
 
     /// Makes one delivery attempt. Rereads the key, because its file may have changed.
-    pub(super) async fn post(&self, id: &str, body: &[u8]) -> Result<(), String> {
+    pub(super) async fn post(&self, id: &str, body: &[u8]) -> Result<(), DeliveryError> {
         let path = &self.secret_file;
-        let key =
-            tokio::fs::read(path).await.map_err(|error| format!("{}: {error}", path.display()))?;
+        let key = tokio::fs::read(path)
+            .await
+            .map_err(|error| DeliveryError::UnreadableKey { path: path.clone(), error })?;
         let key = key.trim_ascii();
         if key.is_empty() {
-            return Err(format!("{} is empty", path.display()));
+            return Err(DeliveryError::EmptyKey { path: path.clone() });
         }
 
         let request = self
@@ -62,11 +81,12 @@ impl WebhookClient {
             .header("trued-delivery", id)
             .header(SIGNATURE_HEADER, signature(key, clock::now().as_secs(), body))
             .body(body.to_vec());
-        let response = request.send().await.map_err(describe_error)?;
+        let response =
+            request.send().await.map_err(describe_error).map_err(DeliveryError::NoResponse)?;
         if response.status().is_success() {
             Ok(())
         } else {
-            Err(format!("the receiver returned {}", response.status()))
+            Err(DeliveryError::Rejected(response.status()))
         }
     }
 }

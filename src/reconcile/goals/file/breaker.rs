@@ -54,7 +54,9 @@ impl BreakerSetting {
     /// `set-replication`: raising a factor risks no data, and lowering has a budget. Nor does it
     /// apply to `notify`, which changes nothing and must not hide a large problem.
     pub fn limit_for(self, step: Option<Step>) -> Option<BreakerThreshold> {
-        if matches!(step, Some(Step::SetReplication | Step::Notify)) && self == Self::DEFAULT {
+        if step.is_some_and(|step| step.sets_factor() || step.only_reports())
+            && self == Self::DEFAULT
+        {
             return None;
         }
         self.limit()

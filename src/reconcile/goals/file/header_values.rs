@@ -6,12 +6,12 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use trued_model::goal::GoalEvent;
-use trued_model::window::{self, Window};
 
 use super::BUILTIN_PARAMS;
 use crate::diagnostic::{Diagnostic, did_you_mean};
 use crate::header::{self, HeaderLine};
 use crate::value::{self, ParamValue};
+use crate::window::{self, Window};
 
 /// Accepts digit separators, and only values that fit a `BIGINT`.
 pub(super) fn parse_integer(text: &str) -> Option<u64> {

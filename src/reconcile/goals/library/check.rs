@@ -4,7 +4,7 @@ use std::path::Path;
 
 use trued_model::attempt::RepairSignature;
 use trued_model::goal_check::QueryPlan;
-use trued_model::step::Step;
+use trued_model::step::ShiftKind;
 
 use super::{RepairSubjects, repairs};
 use crate::diagnostic::{GoalFileError, did_you_mean, whole_file_error};
@@ -88,14 +88,16 @@ pub fn check_repair(goal: &Goal, repairs: &RepairSubjects) -> Result<(), GoalErr
                 }
             ))
         }
-        Some(RepairSignature { step: Step::Notify, .. }) if goal.batch.is_some() => {
+        Some(RepairSignature { step, .. }) if step.only_reports() && goal.batch.is_some() => {
             reject(format!(
                 "repair {repair} leaves findings open, so rows beyond the first batch would never \
                  be notified; remove `-- batch:`"
             ))
         }
-        Some(RepairSignature { step: Step::Move, .. })
-            if goal.kind == GoalKind::Plain && goal.reads("placements") =>
+        Some(RepairSignature { step, .. })
+            if step.shift() == Some(ShiftKind::Move)
+                && goal.kind == GoalKind::Plain
+                && goal.reads("placements") =>
         {
             reject(format!(
                 "repair {repair} could move a replica to another fileserver that this goal \
@@ -104,7 +106,8 @@ pub fn check_repair(goal: &Goal, repairs: &RepairSubjects) -> Result<(), GoalErr
         }
         Some(RepairSignature { step, .. })
             if goal.kind != GoalKind::Plain
-                && !matches!(step, Step::Move | Step::Notify | Step::Exec) =>
+                && step.shift() != Some(ShiftKind::Move)
+                && !step.delegates() =>
         {
             reject(format!("this kind of goal moves replicas, but repair {repair} does not"))
         }

@@ -1,5 +1,6 @@
 //! Checks a goal against the repair that it names.
 
+use trued_model::finding::DESIRED_REPLICAS;
 use trued_model::goal::SubjectKind;
 
 use super::RepairSubjects;
@@ -15,13 +16,15 @@ pub(super) fn check_required_column(
 ) -> Result<(), GoalError> {
     let Some(repair) = &goal.repair else { return Ok(()) };
     let Some(signature) = repairs.get(repair) else { return Ok(()) };
-    let Some(name) = signature.step.properties().required_column else { return Ok(()) };
-    if columns.iter().any(|column| column.name == name) {
+    if !signature.step.sets_factor() {
+        return Ok(());
+    }
+    if columns.iter().any(|column| column.name == DESIRED_REPLICAS) {
         return Ok(());
     }
 
-    let message = format!("repair {repair} requires column \"{name}\"");
-    let hint = format!("add it to the SELECT list, for example `4 AS {name}`");
+    let message = format!("repair {repair} requires column \"{DESIRED_REPLICAS}\"");
+    let hint = format!("add it to the SELECT list, for example `4 AS {DESIRED_REPLICAS}`");
     let at = goal.text.find("repair:").unwrap_or(0);
     let message = goal.format_error(at, sqlstate::message(&message, sqlstate::COLUMN, &hint));
     Err(GoalError::definition(message))

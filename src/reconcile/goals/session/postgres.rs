@@ -36,7 +36,7 @@ use crate::{Goal, SqlEngine};
 
 use layout::{DESCRIBE_PREFIX, RowLayout};
 use login::{PgLogin, is_auth_error};
-use pool::{SessionPool, acquire, release};
+use pool::{PooledSession, SessionPool, acquire, release};
 
 pub mod ad_hoc;
 pub mod batch_recheck;
@@ -187,10 +187,7 @@ async fn open(
 }
 
 async fn begin(connection: &mut PgConnection, timeout: Duration) -> Result<(), sqlx::Error> {
-    // The check interval ends the query early if the client has disconnected.
-    let text = r"/* goal.begin */
-         BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY;
-         SET LOCAL client_connection_check_interval = '1s'";
+    let text = "/* goal.begin */ BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY";
     sqlx::raw_sql(text).execute(&mut *connection).await?;
     set_limits(connection, timeout).await
 }
@@ -231,17 +228,34 @@ async fn set_limits(connection: &mut PgConnection, timeout: Duration) -> Result<
 /// and switch to a full scan once one repository in a few hundred is a candidate. A merge join also
 /// scans everything if no row matches.
 async fn tune_planner(connection: &mut PgConnection, goal: &Goal) -> Result<(), sqlx::Error> {
-    let text = if goal.candidates_only {
-        r"/* goal.tune_planner */
-          SET LOCAL random_page_cost = 1.1;
-          SET LOCAL seq_page_cost = 1;
-          SET LOCAL enable_mergejoin = off;
-          SET LOCAL max_parallel_workers_per_gather = 0"
-    } else {
-        r"/* goal.tune_planner */
-          SET LOCAL max_parallel_workers_per_gather = 0"
-    };
-    sqlx::raw_sql(text).execute(connection).await.map(drop)
+    let mut text = r"/* goal.tune_planner */
+        SET LOCAL max_parallel_workers_per_gather = 0;"
+        .to_owned();
+    if goal.candidates_only {
+        text += r"
+            SET LOCAL random_page_cost = 1.1;
+            SET LOCAL seq_page_cost = 1;
+            SET LOCAL enable_mergejoin = off";
+    }
+    sqlx::raw_sql(dynamic_sql(text)).execute(connection).await.map(drop)
+}
+
+/// Releases the session after a success, or uses it to explain the failure.
+async fn finish<T>(
+    connector: &PgConnector,
+    session: PooledSession,
+    backend: &BackendHandle,
+    goal: &Goal,
+    timeout: Duration,
+    result: Result<T, SessionError>,
+) -> Result<T, GoalError> {
+    match result {
+        Ok(value) => {
+            release(connector, session, backend).await;
+            Ok(value)
+        }
+        Err(failed) => Err(explain_error(session.connection, goal, failed, timeout).await),
+    }
 }
 
 async fn close(connection: PgConnection) {
@@ -301,14 +315,9 @@ pub async fn evaluate(
 ) -> Result<EvaluationSummary, GoalError> {
     let mut session = acquire(connector, goal.timeout, backend).await?;
     match stream_rows(&mut session.connection, goal, now, rows).await {
-        Ok(evaluated) => {
-            // With unread rows, drop the connection so that the server stops sending.
-            if !evaluated.truncated {
-                release(connector, session, backend).await;
-            }
-            Ok(evaluated)
-        }
-        Err(failed) => Err(explain_error(session.connection, goal, failed, goal.timeout).await),
+        // With unread rows, drop the connection so that the server stops sending.
+        Ok(evaluated) if evaluated.truncated => Ok(evaluated),
+        result => finish(connector, session, backend, goal, goal.timeout, result).await,
     }
 }
 
@@ -431,14 +440,9 @@ pub async fn forbidden_placements(
         tune_planner(connection, rule).await?;
         let now = query_now(connection).await?;
         placement::forbidden_in_scope(connection, rule, scope, now).await
-    };
-    match found.await {
-        Ok(found) => {
-            release(connector, session, backend).await;
-            Ok(found)
-        }
-        Err(failed) => Err(explain_error(session.connection, rule, failed, timeout).await),
     }
+    .await;
+    finish(connector, session, backend, rule, timeout, found).await
 }
 
 async fn query_now(connection: &mut PgConnection) -> Result<Timestamp, sqlx::Error> {
@@ -477,13 +481,7 @@ pub async fn recheck(
         Ok::<_, SessionError>(row.is_some())
     }
     .await;
-    match found {
-        Ok(found) => {
-            release(connector, session, backend).await;
-            Ok(found)
-        }
-        Err(failed) => Err(explain_error(session.connection, goal, failed, timeout).await),
-    }
+    finish(connector, session, backend, goal, timeout, found).await
 }
 
 fn arguments(values: &[ParamValue]) -> Result<PgArguments, sqlx::Error> {

@@ -231,7 +231,7 @@ fn parse_subject(
     step: Step,
 ) -> Result<Option<SubjectKind>, RepairFileError> {
     let Some(value) = value else {
-        if !step.properties().runs_program {
+        if !step.runs_program() {
             return Ok(step.properties().subject);
         }
         let message = "missing subject: set subject = \"repository\", \"replica\", \
@@ -337,19 +337,23 @@ fn check_program(name: &str) -> Result<(), String> {
 fn parse_throttle(source: &SourceFile<'_>, raw: &RawThrottle) -> Result<Throttle, RepairFileError> {
     let default = Throttle::default();
     Ok(Throttle {
-        in_flight: source.limit("in_flight", raw.in_flight.as_ref())?.unwrap_or(default.in_flight),
+        in_flight: source
+            .limit(LimitKey::IN_FLIGHT, raw.in_flight.as_ref())?
+            .unwrap_or(default.in_flight),
         per_fileserver: source
-            .limit("per_fileserver", raw.per_fileserver.as_ref())?
+            .limit(LimitKey::PER_FILESERVER, raw.per_fileserver.as_ref())?
             .unwrap_or(default.per_fileserver),
-        per_rack: source.limit("per_rack", raw.per_rack.as_ref())?.unwrap_or(default.per_rack),
+        per_rack: source
+            .limit(LimitKey::PER_RACK, raw.per_rack.as_ref())?
+            .unwrap_or(default.per_rack),
         starts_per_minute: source
-            .limit("starts_per_minute", raw.starts_per_minute.as_ref())?
+            .limit(LimitKey::STARTS_PER_MINUTE, raw.starts_per_minute.as_ref())?
             .unwrap_or(default.starts_per_minute),
         bytes_per_second: source
-            .size("bytes_per_second", raw.bytes_per_second.as_ref())?
+            .size(LimitKey::BYTES_PER_SECOND, raw.bytes_per_second.as_ref())?
             .map_or(default.bytes_per_second, ByteSize::as_i64),
         bytes_per_fileserver: source
-            .size("bytes_per_fileserver", raw.bytes_per_fileserver.as_ref())?
+            .size(LimitKey::BYTES_PER_FILESERVER, raw.bytes_per_fileserver.as_ref())?
             .unwrap_or(default.bytes_per_fileserver),
     })
 }

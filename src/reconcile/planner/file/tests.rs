@@ -149,12 +149,13 @@ fn errors_name_line_key_and_allowed_values() {
         parse_error("max         = \"1h\"", "max = \"10s\""),
         parse_error("[retry]", "[retry"),
     ];
-    insta::assert_snapshot!(errors.join("\n"), @r#"
+    let steps: Vec<_> = Step::ALL.iter().map(|step| step.as_str()).collect();
+    insta::assert_snapshot!(errors.join("\n").replace(&steps.join(", "), "STEPS"), @r#"
     repairs/re-replicate.toml:8: in_flight: 0 must be between 1 and 100000
     repairs/re-replicate.toml:8: in_flight: 100001 must be between 1 and 100000
     repairs/re-replicate.toml:8: in_flight: invalid type: string "400", expected i64
     repairs/re-replicate.toml:8: unknown field `in_fligth`, expected one of `in_flight`, `per_fileserver`, `per_rack`, `starts_per_minute`, `bytes_per_second`, `bytes_per_fileserver`; did you mean in_flight?
-    repairs/re-replicate.toml:5: step: step "replicat" is not one of: resync, replicate, move, move-removed, verify, scrub, repack, purge-unreachable, resume, remove, purge, recover-push, set-replication, back-up, verify-backup, expire-backups, reconcile-lfs, scrub-lfs, pull-mirror, remove-repository, notify, exec; did you mean replicate?
+    repairs/re-replicate.toml:5: step: step "replicat" is not one of: STEPS; did you mean replicate?
     repairs/re-replicate.toml:4: subject: step replicate applies to a repository, not to a replica
     repairs/re-replicate.toml:12: bytes_per_second: "100mb" is not a size such as 0, 512MiB, 10GiB
     repairs/re-replicate.toml:12: bytes_per_second: "1B" is neither "0" (unlimited) nor within 64KiB to 1TiB

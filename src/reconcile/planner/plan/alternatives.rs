@@ -7,7 +7,7 @@ use trued_model::finding::{Deferral, Finding, PriorityClass};
 use trued_model::fleet::Fileserver;
 use trued_model::id::FileserverId;
 use trued_model::placement::{RuleResult, Shift};
-use trued_model::step::Step;
+use trued_model::step::ShiftKind;
 
 use super::{Planner, subject_missing};
 use crate::diversity::Crowding;
@@ -50,10 +50,11 @@ pub fn list(
     seed: u64,
 ) -> Vec<Shift> {
     let Ok(planner) = Planner::new(finding, repair, fleet, &NoLoad) else { return vec![proposed] };
-    match repair.step {
-        Step::Move => planner.possible_moves(proposed, seed),
-        Step::Remove => planner.possible_trims(proposed),
-        _ => planner.possible_additions(proposed, seed),
+    match repair.step.shift() {
+        Some(ShiftKind::Add) => planner.possible_additions(proposed, seed),
+        Some(ShiftKind::Move) => planner.possible_moves(proposed, seed),
+        Some(ShiftKind::Remove) => planner.possible_trims(proposed),
+        None => vec![proposed],
     }
 }
 
@@ -67,9 +68,10 @@ pub fn refusal(
     let choose = || {
         let planner = Planner::new(finding, repair, fleet, &NoLoad)?;
         let rules = [planner.rule_results(), refused].concat();
-        let request = match repair.step {
-            Step::Move => planner.move_request(planner.replica_to_vacate()?, &rules)?,
-            _ => planner.request(&rules),
+        let request = if repair.step.shift() == Some(ShiftKind::Move) {
+            planner.move_request(planner.replica_to_vacate()?, &rules)?
+        } else {
+            planner.request(&rules)
         };
         planner.choose_destination(&request, 0)
     };
@@ -99,17 +101,16 @@ impl Planner<'_> {
         let subject = self.finding.subject.fileserver();
         let forbids = |rule: &&RuleResult| subject.is_some_and(|id| rule.forbids(id));
         let forbidding = || self.rule_results().iter().filter(forbids);
-        match self.repair.step {
-            Step::Replicate if self.finding.priority_class == PriorityClass::LastReplica => None,
-            Step::Replicate if self.restores_redundancy() => Some(Necessity::Urgent),
-            Step::Move if self.is_relational_move() => Some(Necessity::Corrective),
-            Step::Move if forbidding().any(|rule| rule.is_strict) => Some(Necessity::Required),
-            Step::Replicate | Step::Move => Some(Necessity::Optional),
-            Step::Remove => {
+        match self.repair.step.shift()? {
+            ShiftKind::Add if self.finding.priority_class == PriorityClass::LastReplica => None,
+            ShiftKind::Add if self.restores_redundancy() => Some(Necessity::Urgent),
+            ShiftKind::Move if self.is_relational_move() => Some(Necessity::Corrective),
+            ShiftKind::Move if forbidding().any(|rule| rule.is_strict) => Some(Necessity::Required),
+            ShiftKind::Add | ShiftKind::Move => Some(Necessity::Optional),
+            ShiftKind::Remove => {
                 let counts = self.countable().iter().any(|server| Some(server.id) == subject);
                 (counts && forbidding().next().is_none()).then_some(Necessity::Required)
             }
-            _ => None,
         }
     }
 

@@ -10,6 +10,7 @@
 //! it may pause for hours while it holds a slot.
 
 use crate::file::LimitScope;
+use crate::per_id::PerId;
 use crate::view::{FleetView, InFlightLoad};
 use crate::{Repair, RepairSet};
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,7 +20,6 @@ use trued_model::base::BaseId;
 use trued_model::finding::{Deferral, Finding, PriorityClass};
 use trued_model::fleet::Fileserver;
 use trued_model::id::{FileserverId, RackId};
-use trued_model::per_id::PerId;
 
 /// The pool against which an attempt is counted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -175,9 +175,7 @@ impl<'a> LimitTracker<'a> {
         self.optional += u32::from(plan.step.is_optional(finding.priority));
         *self.started.entry(repair.name.clone()).or_insert(0) += 1;
         // A resync may have to rebuild the replica next to the old one, so reserve its full size.
-        if let Some(destination) =
-            plan.destination_id.filter(|_| plan.step.properties().transfers_data)
-        {
+        if let Some(destination) = plan.destination_id.filter(|_| plan.step.transfers_data()) {
             *self.arriving.slot(destination) += plan.bytes;
             let repository = plan.repository_id.and_then(|id| self.fleet.repositories.get(&id));
             if let Some(base) = repository.and_then(|view| view.replica_on(plan.source_id?)?.base) {

@@ -12,6 +12,7 @@
 //! replicas several times.
 
 use trued_model::attempt::FactorChange;
+use trued_model::step::{ShiftKind, Step};
 
 /// How a repair changes a repository's replica count.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -24,10 +25,10 @@ impl ChangeDirection {
     /// Returns the direction of a step. Takes a string because history may contain steps from a
     /// newer version. A move has no direction, since it leaves the count unchanged.
     pub fn of(step: &str) -> Option<Self> {
-        match step {
-            "replicate" => Some(Self::Adds),
-            "remove" => Some(Self::Removes),
-            _ => None,
+        match step.parse::<Step>().ok()?.shift()? {
+            ShiftKind::Add => Some(Self::Adds),
+            ShiftKind::Move => None,
+            ShiftKind::Remove => Some(Self::Removes),
         }
     }
 

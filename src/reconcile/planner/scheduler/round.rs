@@ -152,7 +152,7 @@ pub fn schedule(input: &SchedulerInput<'_>) -> Vec<Decision> {
 /// Returns the unit on which only one attempt may run at a time. A notification does not touch its
 /// repository, so it excludes only another notification about the same subject.
 fn exclusion_key(subject: &Subject, step: Step) -> Subject {
-    if step == Step::Notify && subject.repository().is_some() {
+    if step.only_reports() && subject.repository().is_some() {
         return Subject::Key(subject.to_string());
     }
     subject.exclusion_key()
@@ -168,8 +168,7 @@ fn step_of(finding: &Finding, repairs: &RepairSet) -> Option<Step> {
 /// A repair that keeps failing loses this precedence: it may need a check to finish and expose a
 /// corrupt source.
 fn restores_service(finding: &Finding, repairs: &RepairSet) -> bool {
-    matches!(step_of(finding, repairs), Some(Step::Resync | Step::Replicate | Step::RecoverPush))
-        && !keeps_failing(finding)
+    step_of(finding, repairs).is_some_and(Step::restores_service) && !keeps_failing(finding)
 }
 
 fn keeps_failing(finding: &Finding) -> bool {
@@ -383,10 +382,8 @@ impl<'a> DispatchRound<'a> {
             .repositories
             .get(&repository)
             .and_then(|view| view.replica_on(fileserver));
-        replica.is_some_and(|replica| match repair.step {
-            Step::Resync => replica.in_sync,
-            Step::Verify => !replica.in_sync,
-            _ => false,
+        replica.is_some_and(|replica| {
+            repair.step == if replica.in_sync { Step::Resync } else { Step::Verify }
         })
     }
 

@@ -1,6 +1,8 @@
 //! Finds new values that are valid, but have no effect or do not fit the fleet.
 
-use trued_db::{Database, Result, fileservers, routing_rules};
+use trued_db::policy::routing_rules;
+use trued_db::topology::fileservers;
+use trued_db::{Database, Result};
 use trued_model::fleet::{Fileserver, Intent, quorum};
 use trued_model::humanize::format_count;
 use trued_model::revision::ChangeReview;

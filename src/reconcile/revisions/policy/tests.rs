@@ -1,7 +1,9 @@
 //! Tests of parsing and editing the policy, and of its history.
 
+use trued_db::Database;
+use trued_db::policy::{fleet_settings, routing_rules};
+use trued_db::reconcile::revisions;
 use trued_db::scratch::ScratchDatabase;
-use trued_db::{Database, fleet_settings, revisions, routing_rules};
 use trued_goals::SqlEngine;
 use trued_goals::value::ParamValue;
 use trued_model::rng::Rng;

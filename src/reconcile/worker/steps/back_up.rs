@@ -11,8 +11,8 @@ use std::collections::BTreeSet;
 use trued_backup::{
     BackupError, ListedPoint, Manifest, NewPoint, RepositoryBackup, RepositoryInfo,
 };
-use trued_db::backups::{self, Chain, PendingBackup, WrittenPoint};
-use trued_db::labels::{self, LabelOwner};
+use trued_db::storage::backups::{self, Chain, PendingBackup, WrittenPoint};
+use trued_db::topology::labels::{self, LabelOwner};
 use trued_model::attempt::Attempt;
 use trued_model::fleet::Repository;
 use trued_model::humanize::format_count;

@@ -9,7 +9,7 @@ use crate::snapshot::{Precondition, RepositorySnapshot, StepEndpoints};
 use crate::strict_rules::StrictRules;
 use std::sync::OnceLock;
 use std::time::Duration;
-use trued_db::{prunes, repositories};
+use trued_db::storage::{prunes, repositories};
 use trued_model::attempt::Attempt;
 use trued_model::grant::Endpoint;
 use trued_model::id::{FileserverId, RepositoryId};
@@ -66,8 +66,7 @@ impl<'a> StepContext<'a> {
             format!("{} on {}", snapshot.repository.name, snapshot.name(endpoints.destination_id))
         });
         // A new replica inherits the mark when its row is inserted.
-        let properties = plan.step.properties();
-        if properties.transfers_data && !properties.creates_replica {
+        if plan.step.transfers_data() && !plan.step.creates_replica() {
             prunes::inherit(db, repository, plan.source_id, endpoints.destination_id).await?;
         }
         let ctx = ReplicaContext { precondition, ..self.with_endpoints(repository, endpoints) };

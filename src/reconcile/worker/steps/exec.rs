@@ -12,11 +12,12 @@ use crate::{ProgramSettings, Worker};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio_util::task::TaskTracker;
-use trued_db::{fileservers, findings, repositories};
+use trued_db::reconcile::findings;
+use trued_db::storage::repositories;
+use trued_db::topology::fileservers;
 use trued_model::attempt::Attempt;
 use trued_model::finding::{Finding, Subject};
-use trued_runtime::clock;
-use trued_runtime::subprocess;
+use trued_runtime::{clock, subprocess};
 
 #[cfg(test)]
 mod tests;

@@ -4,7 +4,7 @@ use super::backup::{GARBAGE_AGE, current_chain, live_repository, open};
 use super::{StepContext, StepResult};
 use crate::outcome::StepOutcome;
 use trued_backup::{BackupError, RepositoryBackup};
-use trued_db::backups::{self, Chain};
+use trued_db::storage::backups::{self, Chain};
 use trued_model::units::format_rounded_size;
 
 pub(super) async fn run(step: StepContext<'_>) -> StepResult {

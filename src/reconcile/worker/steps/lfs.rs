@@ -10,7 +10,7 @@ use futures::{StreamExt as _, TryStreamExt as _};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use trued_db::Database;
-use trued_db::lfs::{self, LfsRecord};
+use trued_db::storage::lfs::{self, LfsRecord};
 use trued_model::id::RepositoryId;
 use trued_model::lfs::LfsState;
 use trued_object_store::StoreError;

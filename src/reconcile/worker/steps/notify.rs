@@ -11,7 +11,7 @@ pub(super) async fn run(step: StepContext<'_>) -> StepResult {
     let StepContext { worker, attempt, definitions, .. } = step;
     let severity =
         definitions.goals.get(&attempt.goal).map_or(Severity::Normal, |goal| goal.severity);
-    let webhooks: Vec<String> = webhook_events::recipients(&worker.database)
+    let webhooks: Vec<String> = webhook_events::notifications::recipients(&worker.database)
         .await?
         .into_iter()
         .filter(|recipient| recipient.goal_filter.accepts(&attempt.goal, Some(severity)))
@@ -21,10 +21,13 @@ pub(super) async fn run(step: StepContext<'_>) -> StepResult {
         return Err(StepOutcome::Unavailable(Deferral::NoWebhook.to_string()));
     }
 
-    let message = if webhook_events::notify(&worker.database, attempt, severity, &webhooks).await? {
-        format!("notified {}", webhooks.join(", "))
-    } else {
-        "another repair has already sent the notification".to_owned()
-    };
+    let message =
+        if webhook_events::notifications::notify(&worker.database, attempt, severity, &webhooks)
+            .await?
+        {
+            format!("notified {}", webhooks.join(", "))
+        } else {
+            "another repair has already sent the notification".to_owned()
+        };
     Ok(StepOutcome::succeeded(message))
 }

@@ -11,8 +11,9 @@ use anyhow::{Context as _, ensure};
 use cache::MirrorCache;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
-use trued_db::mirrors::{self, Mirror};
-use trued_db::{lfs, pushes, repositories};
+use trued_db::serving::pushes;
+use trued_db::storage::mirrors::{self, Mirror};
+use trued_db::storage::{lfs, repositories};
 use trued_model::ByteSize;
 use trued_model::checksum::RefTarget;
 use trued_model::humanize::{format_count, truncate};
@@ -112,9 +113,9 @@ impl Pull<'_> {
 
         // Git fails if a ref that is named exactly does not exist.
         let exists = |pattern: &&str| remote.refs.keys().any(|name| matches_pattern(pattern, name));
-        let patterns: Vec<_> = mirror.refs.split(' ').filter(exists).map(str::to_owned).collect();
+        let patterns: Vec<_> = mirror.refs.iter().filter(exists).map(str::to_owned).collect();
         let current = push::list_refs(&worker.coordinator, id).await?;
-        let is_mirrored = |name: &[u8]| patterns.iter().any(|it| matches_pattern(it, name));
+        let is_mirrored = |name: &[u8]| mirror.refs.matches(name);
         let skipped =
             remote.refs.keys().filter(|name| is_mirrored(name) && is_skipped(&current, name));
         let skipped = match skipped.count() {

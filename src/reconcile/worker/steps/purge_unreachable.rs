@@ -4,12 +4,11 @@
 //! Only the authoritative refs define what is unreachable, so a replica must first confirm its
 //! checksum. A fileserver without a replica is cleared once another one has confirmed it.
 
-use super::purge;
 use super::redundancy::{confirm_replicas, readable_replicas};
 use super::repack::record_repack;
-use super::{StepContext, StepResult};
+use super::{StepContext, StepResult, purge};
 use crate::outcome::{StepOutcome, require_written};
-use trued_db::prunes;
+use trued_db::storage::prunes;
 use trued_model::humanize::format_count;
 use trued_model::wire::{PruneRequest, calls};
 

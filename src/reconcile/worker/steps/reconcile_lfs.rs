@@ -5,7 +5,7 @@ use super::backup::open_if_enabled;
 use super::lfs::{RepositoryLfs, StoreErrors, wait_for_store};
 use super::{StepContext, StepResult};
 use crate::outcome::StepOutcome;
-use trued_db::lfs;
+use trued_db::storage::lfs;
 use trued_model::humanize::format_count;
 use trued_model::lfs::LfsState;
 

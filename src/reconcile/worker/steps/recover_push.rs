@@ -3,7 +3,7 @@
 
 use super::{StepContext, StepResult};
 use crate::outcome::StepOutcome;
-use trued_db::pushes;
+use trued_db::serving::pushes;
 use trued_model::humanize::format_count;
 use trued_replication::push_recovery::{
     AdoptionOutcome, PushRecovery, RecoveryOutcome, RecoveryTimeouts, adopt,

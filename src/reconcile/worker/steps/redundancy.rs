@@ -7,7 +7,7 @@ use super::{ReplicaContext, is_corrupt_or_missing};
 use crate::outcome::StepOutcome;
 use crate::snapshot::RepositorySnapshot;
 use futures::future::join_all;
-use trued_db::inventory;
+use trued_db::storage::inventory;
 use trued_model::fleet::{Health, Replica, ReplicaState};
 use trued_model::grant::Endpoint;
 use trued_model::id::FileserverId;

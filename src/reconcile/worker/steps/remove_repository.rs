@@ -3,8 +3,9 @@
 
 use super::{StepContext, StepResult};
 use crate::outcome::StepOutcome;
-use trued_db::audit::AuditEvent;
-use trued_db::repositories;
+use trued_db::access::audit::AuditEvent;
+use trued_db::storage::repositories;
+use trued_model::audit::AuditAction;
 
 pub(super) async fn run(step: StepContext<'_>) -> StepResult {
     let StepContext { worker, attempt, .. } = step;
@@ -30,7 +31,7 @@ pub(super) async fn run(step: StepContext<'_>) -> StepResult {
 
     let audited = db.with_audit(&AuditEvent {
         actor: &format!("goal:{}", attempt.goal),
-        action: "repo.remove",
+        action: AuditAction::RepoRemove,
         subject: &repository.name,
         reason: Some(&format!("finding {}", attempt.finding_id)),
         detail: serde_json::json!({ "id": id, "replicas": replica_count }),

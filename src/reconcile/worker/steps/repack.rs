@@ -3,7 +3,7 @@
 use super::{ReplicaContext, StepContext, StepResult};
 use crate::outcome::{StepOutcome, require_written};
 use crate::snapshot::RepositorySnapshot;
-use trued_db::maintenance;
+use trued_db::storage::maintenance;
 use trued_model::wire::route::Empty;
 use trued_model::wire::{RepackResponse, calls};
 

@@ -13,8 +13,9 @@ use super::resync::{sync_from_source, transfer_outcome};
 use super::{ReplicaContext, StepContext, StepResult};
 use crate::outcome::{StepOutcome, require_written, rpc_error_code};
 use crate::snapshot::RepositorySnapshot;
-use trued_db::replicas::{
-    ReplicaMeasurement, WriteOutcome, abandon_copy, begin_copy, finish_move, reinstate,
+use trued_db::storage::guards::WriteOutcome;
+use trued_db::storage::replicas::{
+    ReplicaMeasurement, abandon_copy, begin_copy, finish_copy, reinstate,
 };
 use trued_model::fleet::ReplicaState;
 use trued_model::id::FileserverId;
@@ -183,7 +184,7 @@ pub(super) async fn publish(
         };
         let version = snapshot.repository.version;
         let recorded =
-            finish_move(db, ctx.repository, version, ctx.epoch(), &measurement, leaving).await?;
+            finish_copy(db, ctx.repository, version, ctx.epoch(), &measurement, leaving).await?;
         match recorded {
             WriteOutcome::Written => {
                 failpoint("copy.recorded");

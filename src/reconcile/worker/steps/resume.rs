@@ -9,7 +9,7 @@ use super::{
 };
 use crate::outcome::{StepOutcome, require_written};
 use crate::snapshot::RepositorySnapshot;
-use trued_db::replicas::abandon_copy;
+use trued_db::storage::replicas::abandon_copy;
 use trued_model::fleet::ReplicaState;
 use trued_rpc::CallError;
 

@@ -8,7 +8,7 @@ use super::scrub::record_scrub;
 use super::{ReplicaContext, StepContext, StepResult};
 use crate::outcome::{StepOutcome, require_written, rpc_error_code};
 use crate::snapshot::RepositorySnapshot;
-use trued_db::maintenance;
+use trued_db::storage::maintenance;
 use trued_model::ByteSize;
 use trued_model::checksum::Checksum;
 use trued_model::fleet::Replica;

@@ -9,7 +9,7 @@ use super::verify::verify;
 use super::{ReplicaContext, StepResult};
 use crate::outcome::{StepOutcome, require_written};
 use crate::snapshot::RepositorySnapshot;
-use trued_db::maintenance;
+use trued_db::storage::maintenance;
 use trued_model::grant::Endpoint;
 use trued_model::wire::{RpcErrorCode, SalvageRequest, calls};
 use trued_rpc::CallError;

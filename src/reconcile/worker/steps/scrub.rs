@@ -7,7 +7,7 @@ use super::verify::{accept_unreadable, record_verification};
 use super::{ReplicaContext, StepContext, StepResult};
 use crate::outcome::{StepOutcome, require_written};
 use crate::snapshot::RepositorySnapshot;
-use trued_db::maintenance;
+use trued_db::storage::maintenance;
 use trued_model::id::FileserverId;
 use trued_model::wire::{ScrubRequest, VerifyResponse, calls};
 

@@ -4,7 +4,7 @@ use super::lfs::{StoreErrors, live_directory, parse_oid, record_condition, wait_
 use super::progress::progress_reporter;
 use super::{StepContext, StepResult};
 use crate::outcome::StepOutcome;
-use trued_db::lfs;
+use trued_db::storage::lfs;
 use trued_model::ByteSize;
 use trued_model::humanize::format_count;
 use trued_model::lfs::LfsState;

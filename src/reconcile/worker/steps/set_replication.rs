@@ -3,9 +3,10 @@
 
 use super::{StepContext, StepResult};
 use crate::outcome::StepOutcome;
-use trued_db::audit::AuditEvent;
-use trued_db::repositories;
+use trued_db::access::audit::AuditEvent;
+use trued_db::storage::repositories;
 use trued_model::attempt::FactorChange;
+use trued_model::audit::AuditAction;
 
 pub(super) async fn run(step: StepContext<'_>) -> StepResult {
     let StepContext { worker, attempt, .. } = step;
@@ -25,7 +26,7 @@ pub(super) async fn run(step: StepContext<'_>) -> StepResult {
     };
     let audited = worker.database.with_audit(&AuditEvent {
         actor: &format!("goal:{}", attempt.goal),
-        action: "repo.set-replicas",
+        action: AuditAction::RepoSetReplicas,
         subject: &repository.name,
         reason: Some(&format!("finding {}", attempt.finding_id)),
         detail: serde_json::json!({ "was": from, "is": to }),

@@ -9,7 +9,7 @@ use crate::outcome::StepOutcome;
 use tempfile::TempDir;
 use tokio::task::JoinHandle;
 use trued_backup::{BackupError, PointId, RepositoryBackup};
-use trued_db::backups;
+use trued_db::storage::backups;
 use trued_git::Git;
 use trued_model::humanize::format_count;
 use trued_model::lfs::LfsState;

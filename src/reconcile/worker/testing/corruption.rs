@@ -4,7 +4,7 @@ use super::{FakeAgent, FakeAgentState, GENERATION, WORKER_SEED, WorkerTestFleet,
 use axum::extract::{Query, State};
 use axum::http::HeaderMap;
 use std::collections::BTreeMap;
-use trued_db::inventory::{InventoryDiff, record};
+use trued_db::storage::inventory::{InventoryDiff, record};
 use trued_model::ByteSize;
 use trued_model::contents::{ContentsPage, EpochsResponse, StoredReplica};
 use trued_model::fleet::ObjectFormat;

@@ -6,7 +6,7 @@ use crate::testing::{Ended, fast_settings, fleet, same_engine_as, sum};
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
-use trued_db::attempts;
+use trued_db::reconcile::attempts;
 use trued_model::fleet::ReplicaState;
 use trued_model::id::RepositoryId;
 use trued_model::step::Step;
@@ -21,7 +21,7 @@ on_each_engine! {
         // `committed` is the replicas' version. The database records it later, and the push stays
         // open until then.
         fleet.enqueue(Step::Verify, None, 1).await;
-        let attempt = trued_db::attempts::live(fleet.db()).await.unwrap().remove(0);
+        let attempt = trued_db::reconcile::attempts::live(fleet.db()).await.unwrap().remove(0);
         let committed = AtomicI64::new(1);
         let pushing = async {
             for version in 2..=LAST_VERSION {

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::PathBuf;
 use tempfile::TempDir;
 use trued_db::scratch::ScratchDatabase;
-use trued_db::{backups, lfs};
+use trued_db::storage::{backups, lfs};
 use trued_model::ByteSize;
 use trued_model::finding::Subject;
 use trued_model::lfs::LfsState;

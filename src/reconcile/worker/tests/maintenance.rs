@@ -2,7 +2,7 @@
 //! are finished or abandoned.
 
 use crate::testing::{Ended, fleet, same_engine_as, sum};
-use trued_db::replicas::{ReplicaMeasurement, begin_copy, record};
+use trued_db::storage::replicas::{ReplicaMeasurement, begin_copy, record};
 use trued_model::finding::Subject;
 use trued_model::fleet::ReplicaState;
 use trued_model::step::Step;

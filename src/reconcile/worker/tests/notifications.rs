@@ -2,8 +2,8 @@
 
 use super::*;
 use crate::testing::WorkerTestFleet;
-use trued_db::findings::{FindingMerge, MergeParams};
-use trued_db::webhook_events;
+use trued_db::reconcile::findings::{FindingMerge, MergeParams};
+use trued_db::webhook_events::{deliveries, subscriptions};
 use trued_model::attempt::Plan;
 use trued_model::event::FleetEventKind::Notification;
 use trued_model::event::GoalFilter;
@@ -12,7 +12,7 @@ use trued_model::goal::{Severity, SubjectKind};
 
 async fn subscribe(fleet: &WorkerTestFleet, webhook: &str, min_severity: Severity) {
     let filter = GoalFilter { goals: Vec::new(), min_severity };
-    webhook_events::subscribe(fleet.db(), webhook, Notification, Some(&filter)).await.unwrap();
+    subscriptions::subscribe(fleet.db(), webhook, &[Notification], &filter).await.unwrap();
 }
 
 /// Merges an evaluation, and queues an attempt for each finding that is then ready.
@@ -47,14 +47,14 @@ async fn evaluate(fleet: &WorkerTestFleet, repair: Option<&str>, is_violated: bo
 
     let plan =
         Plan { repository_id: None, destination_id: None, ..fleet.plan(Step::Notify, None, 1) };
-    let ready = findings::class_head(db, PriorityClass::Common, 50, 0).await.unwrap();
+    let ready = trued_db::testing::class_head(db, PriorityClass::Common, 50, 0).await.unwrap();
     let planned: Vec<_> = ready.into_iter().map(|finding| (finding, plan.clone())).collect();
     attempts::enqueue(db, &planned).await.unwrap().len()
 }
 
 async fn payloads(fleet: &WorkerTestFleet, webhook: &str) -> Vec<String> {
-    let due = webhook_events::due(fleet.db(), webhook, Notification, 9).await.unwrap();
-    due.into_iter().filter_map(|event| event.notification).collect()
+    let due = deliveries::due(fleet.db(), webhook, Notification.queue(), 9).await.unwrap();
+    due.into_iter().filter_map(|event| event.payload).collect()
 }
 
 on_each_engine! {

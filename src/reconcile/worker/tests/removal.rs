@@ -3,9 +3,11 @@
 use crate::testing::{Ended, WorkerTestFleet, fast_settings, fleet, same_engine_as, sum};
 use std::collections::BTreeSet;
 use std::time::Duration;
-use trued_db::repositories::forking;
+use trued_db::reconcile::attempts;
 use trued_db::scratch::ScratchDatabase;
-use trued_db::{attempts, fileservers, findings, inventory, repositories};
+use trued_db::storage::inventory;
+use trued_db::storage::repositories::{self, forking};
+use trued_db::topology::fileservers;
 use trued_model::ByteSize;
 use trued_model::attempt::{AttemptState, Plan};
 use trued_model::finding::Subject;
@@ -380,7 +382,7 @@ on_each_engine! {
         assert_eq!(message, "the repository no longer exists");
         assert_eq!(fleet.calls(), Vec::<String>::new());
         let finding =
-            findings::for_repository(fleet.db(), fleet.repository.id).await.unwrap().remove(0);
+            trued_db::testing::findings_of(fleet.db(), fleet.repository.id).await.unwrap().remove(0);
         assert_eq!(finding.tries, 0, "no retry should be used");
     }
 

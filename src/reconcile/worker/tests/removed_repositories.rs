@@ -1,8 +1,8 @@
 //! Tests of moving the replicas of a removed repository.
 
 use crate::testing::{Ended, WorkerTestFleet, fast_settings, fleet, sum};
-use trued_db::repositories;
 use trued_db::scratch::ScratchDatabase;
+use trued_db::storage::repositories;
 use trued_model::fleet::ReplicaState;
 use trued_model::step::Step;
 use trued_testkit::{on_each_engine, secs, wait_for};

@@ -42,7 +42,7 @@ on_each_engine! {
         let checked = repositories::by_id(db, id).await.unwrap().unwrap();
         repositories::remove_if_unchanged(db, &checked, &claimed[0]).await.unwrap();
 
-        let actions = trued_db::budgets::actions(db, &claimed[0].goal, None, 1).await.unwrap();
+        let actions = trued_db::reconcile::budgets::actions(db, &claimed[0].goal, None, 1).await.unwrap();
         assert!(actions[0].removed_at.is_some());
         assert_eq!(actions[0].removed_by_step_at, actions[0].removed_at);
         assert_eq!(actions[0].name.as_deref(), Some("a/b"));

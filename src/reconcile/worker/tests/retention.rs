@@ -2,7 +2,8 @@
 
 use crate::testing::{Ended, WorkerTestFleet, fleet, same_engine_as};
 use trued_db::scratch::ScratchDatabase;
-use trued_db::{fileservers, repositories};
+use trued_db::storage::repositories;
+use trued_db::topology::fileservers;
 use trued_model::attempt::Plan;
 use trued_model::finding::Subject;
 use trued_model::fleet::ReplicaState;

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use trued_db::replicas::begin_copy;
-use trued_db::repositories;
+use trued_db::storage::replicas::begin_copy;
+use trued_db::storage::repositories;
 use trued_goals::{Goal, SqlEngine};
 use trued_model::attempt::Plan;
 use trued_model::finding::Subject;
@@ -39,7 +39,7 @@ async fn run(fleet: &mut WorkerTestFleet, forbidden: &[FileserverId]) -> String 
     let rule = Goal::parse(Path::new("eu.sql"), RULE, SqlEngine::Sqlite).unwrap();
     let result = rule.rule_result(Ok(Arc::new(forbidden.iter().copied().collect())));
     let results = [(fleet.repository.id, vec![result])].into();
-    trued_db::restrictions::record(fleet.db(), &results, &fleet.ids).await.unwrap();
+    trued_db::policy::restrictions::record(fleet.db(), &results, &fleet.ids).await.unwrap();
 
     let mut worker = fleet.worker(fast_settings());
     let mut definitions = Definitions::clone(&worker.definitions.current());

@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use trued_git::ResourceUsage;
 use trued_model::client::Client;
-use trued_model::git_token::ANONYMOUS_USER;
 use trued_model::id::RepositoryId;
+use trued_model::permissions::ANONYMOUS_USER;
 use trued_model::traffic::{Account, ExceededQuota, QuotaOverride, QuotaShares, Resource};
 use trued_model::{ByteSize, Timestamp};
 

@@ -11,6 +11,8 @@ use trued_model::traffic::{Account, ExceededQuota};
 
 use super::quotas::{Accounts, Ledger};
 
+/// Time after which a queued fetch is shed.
+const MAX_WAIT: Duration = Duration::from_mins(5);
 /// Waiting this long halves a job's load in the queue order, so that no job starves.
 const AGEING: Duration = Duration::from_secs(10);
 /// Maximum number of delta compression threads per job.
@@ -40,12 +42,6 @@ pub(super) enum Phase {
     Running { over_quota: Option<ExceededQuota> },
     /// Holds only memory, and sends its output at the client's pace.
     Streaming,
-}
-
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Limits {
-    pub(super) max_queued: usize,
-    pub(super) max_wait: Duration,
 }
 
 /// What happens to a queued job. A job is *heavy* if `over_quota` is set, and *light* otherwise.
@@ -86,7 +82,7 @@ impl fmt::Display for ShedReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::QueueFull => "the queue is full (admission.max_queued)",
-            Self::TimedOut => "the wait exceeded admission.max_wait",
+            Self::TimedOut => "the wait exceeded five minutes",
         })
     }
 }
@@ -181,7 +177,7 @@ impl Job {
 pub(super) fn schedule(
     jobs: &BTreeMap<JobId, Job>,
     ledger: &Ledger,
-    limits: Limits,
+    max_queued: usize,
     now: Instant,
 ) -> Vec<(JobId, Decision)> {
     let (mut held, mut queue) = rank(jobs, ledger, now);
@@ -201,7 +197,7 @@ pub(super) fn schedule(
         let over_quota = queued.over_quota;
         let decision = if held.try_start(queued, capacity) {
             Decision::Start { over_quota, threads: threads.clamp(1, MAX_THREADS) }
-        } else if queued.waited >= limits.max_wait {
+        } else if queued.waited >= MAX_WAIT {
             Decision::Shed { over_quota, reason: ShedReason::TimedOut }
         } else {
             return true;
@@ -210,7 +206,7 @@ pub(super) fn schedule(
         false
     });
 
-    while queue.len() > limits.max_queued
+    while queue.len() > max_queued
         && let Some(index) = first_to_shed(&queue)
     {
         let QueuedJob { id, over_quota, .. } = queue.remove(index);

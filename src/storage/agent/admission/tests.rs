@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use proptest::prelude::*;
 use trued_model::Timestamp;
-use trued_model::git_token::ANONYMOUS_USER;
+use trued_model::permissions::ANONYMOUS_USER;
 use trued_model::traffic::{Account, Dimension};
 
 use super::machine::Pressure;
@@ -201,7 +201,7 @@ async fn waiting_moves_a_job_forward_until_it_times_out() {
     }
     assert_eq!(heavy.shed(), Some(ShedReason::TimedOut));
     assert_eq!(started.elapsed().as_secs(), 200);
-    assert!(admission.saturation().unwrap().contains("admission.max_wait"));
+    assert!(admission.saturation().unwrap().contains("five minutes"));
     tokio::time::advance(REPORT_FOR).await;
     assert_eq!(admission.saturation(), None);
 }

@@ -16,8 +16,9 @@ use trued_model::wire::push::RefName;
 use trued_model::wire::read::RefState;
 use trued_model::wire::{RpcError, RpcErrorCode};
 
+use crate::disk;
 use crate::ref_cache::RefSource;
-use crate::storage::{disk, ref_check};
+use crate::storage::ref_check;
 use crate::store::ReplicaStore;
 
 /// Maximum number of reads of the refs while `packed-refs` keeps being replaced.

@@ -14,10 +14,9 @@
 //! - In any other case, and after any error, the caller persists the epoch the ordinary way. That
 //!   writes the journal again, handles a full disk and reports the error.
 
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::{fs, io};
 
 use tokio_util::sync::CancellationToken;
 use trued_model::id::RepositoryId;
@@ -26,8 +25,7 @@ use trued_model::wire::RpcError;
 use super::{
     Access, EpochRegistry, RecordedEpochs, SlotHandle, WriteGuard, blocking, read_journal,
 };
-use crate::durable;
-use crate::space::ballast;
+use crate::{ballast, durable};
 
 /// A new journal is padded to this size, so that any later epochs fit in place.
 const JOURNAL_SIZE: usize = 96;

@@ -5,7 +5,7 @@
 //! can be updated for a few files.
 
 use super::FileIdentity;
-use crate::storage::disk::counted_size;
+use crate::disk::{counted_size, is_absent};
 use rustix::io::Errno;
 use std::fs::{DirEntry, Metadata};
 use std::io;
@@ -95,16 +95,6 @@ pub(super) fn summarize_all(repository: &Path) -> io::Result<FileSummary> {
 /// Whether an OS error concerns the file itself rather than a temporary resource shortage.
 pub(crate) fn is_permanent(error: &io::Error) -> bool {
     Errno::from_io_error(error).is_some() && !is_transient(error)
-}
-
-/// Maps a missing or unreadable file to `None`. Only transient errors, which say nothing about the
-/// file, are returned as errors.
-pub(crate) fn contents_if_readable(read: io::Result<Vec<u8>>) -> io::Result<Option<Vec<u8>>> {
-    match read {
-        Ok(bytes) => Ok(Some(bytes)),
-        Err(error) if is_transient(&error) => Err(error),
-        Err(_) => Ok(None),
-    }
 }
 
 /// Returns the total size of a repository, ignoring files that are deleted meanwhile.
@@ -252,12 +242,4 @@ fn sorted_entries(directory: &Path) -> io::Result<Vec<DirEntry>> {
     };
     entries.sort_by_key(DirEntry::file_name);
     Ok(entries)
-}
-
-/// Whether nothing is at the path, which includes a name that is too long or lies below a file.
-pub(crate) fn is_absent(error: &io::Error) -> bool {
-    matches!(
-        error.kind(),
-        io::ErrorKind::NotFound | io::ErrorKind::NotADirectory | io::ErrorKind::InvalidFilename
-    )
 }

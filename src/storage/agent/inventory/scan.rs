@@ -10,11 +10,11 @@
 //! lost. The scan also removes lock files left by killed git processes, provided that the
 //! repository's lock shows that no git is running.
 
-use super::fingerprint::{DiskSnapshot, contents_if_readable, disk_usage, inspect, is_permanent};
+use super::fingerprint::{DiskSnapshot, disk_usage, inspect, is_permanent};
 use super::{Inventory, InventoryState, PersistedEntry};
+use crate::disk::{self, contents_if_readable};
 use crate::fencing::EpochRegistry;
 use crate::root::{self, RootOwner};
-use crate::storage::disk;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -1,8 +1,9 @@
 //! Inventory tests with real repositories: external changes, the agent's own writes and restarts.
 
-use super::fingerprint::{contents_if_readable, inspect, is_permanent};
+use super::fingerprint::{inspect, is_permanent};
 use super::scan::InventoryScanner;
 use super::*;
+use crate::disk::contents_if_readable;
 use crate::fencing::EpochRegistry;
 use crate::root;
 use crate::testing::{create_repository, credentials};

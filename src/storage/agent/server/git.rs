@@ -18,10 +18,12 @@ use trued_model::wire::read::{
 };
 use trued_model::wire::{RpcError, RpcErrorCode, calls};
 
+use super::acquire_permit_within;
 use super::handler::Authorized;
 use super::objects::throttled;
 use super::shares::{acquire_for_client, named_client, permit_timeout};
-use super::{AgentState, acquire_permit_within, limit_error};
+use crate::errors::limit_error;
+use crate::state::AgentState;
 use crate::upload_pack::{self, ContentEncoding, GitReadRequest, ReadCaller, ReadOptions};
 
 pub(super) async fn advertisement(

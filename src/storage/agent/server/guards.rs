@@ -6,11 +6,12 @@ use trued_model::grant::Grant;
 use trued_model::id::RepositoryId;
 use trued_model::wire::{RpcError, RpcErrorCode};
 
-use super::{AgentState, acquire_permit};
+use super::acquire_permit;
 use crate::auth::VerifiedGrant;
 use crate::fencing::WriteGuard;
 use crate::fetch_cache::{CacheWriteGuard, Scope};
 use crate::inventory::ActivityGuard;
+use crate::state::AgentState;
 use crate::store::SourceReplica;
 
 /// The guards held by a writer, in drop order.

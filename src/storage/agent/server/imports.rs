@@ -9,18 +9,16 @@ use tokio::io::{AsyncRead, AsyncReadExt as _};
 use tokio_util::io::StreamReader;
 use trued_model::grant::Grant;
 use trued_model::id::RepositoryId;
-use trued_model::wire::{
-    ForkResponse, ImportResponse, PackResponse, RpcError, RpcErrorCode, calls,
-};
+use trued_model::wire::{ForkResponse, ImportResponse, PackResponse, RpcError, calls};
 use trued_runtime::body::with_idle_timeout;
 
-use super::AgentState;
 use super::guards::{WriterGuards, check_same_repository, lock_exclusive};
 use super::handler::Authorized;
 use crate::operation::{self, ProgressStream};
+use crate::state::AgentState;
 use crate::storage;
 
-/// Idle timeout for a pack upload. It exceeds the time that the client waits for its slowest
+/// Idle timeout for a pack upload. It exceeds the time that the sender waits for its slowest
 /// replica; otherwise one hung replica would make the others time out.
 pub(super) const UPLOAD_IDLE_TIMEOUT: Duration = Duration::from_mins(2);
 /// How long to drain the body of a rejected request, so that the sender can read the error.
@@ -74,11 +72,6 @@ pub(super) async fn fork(
     agent: Arc<AgentState>,
     mut call: Authorized<calls::Fork>,
 ) -> Result<ProgressStream<ForkResponse>, RpcError> {
-    // A component that may import may also read every repository. A client may not.
-    if call.verified.grant.holder.is_some() {
-        let reason = "a grant that was delegated to a client does not permit a fork";
-        return Err(RpcError::new(RpcErrorCode::Forbidden, reason));
-    }
     let id = call.repository()?;
     // As for an import, the permit limits the memory of the ref lists.
     let mut guards = lock_or_drain(&agent, id, &call.verified.grant, &mut call.body).await?;

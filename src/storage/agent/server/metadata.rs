@@ -16,9 +16,10 @@ use trued_model::wire::{
     RpcErrorCode, TrustedComponents, calls,
 };
 
-use super::guards::{fence, lock_exclusive};
+use super::acquire_permit;
+use super::guards::{check_same_repository, fence, lock_exclusive};
 use super::handler::Authorized;
-use super::{AgentState, acquire_permit};
+use crate::state::AgentState;
 use crate::trusted_keys::KeyListRevision;
 use crate::{operation, storage};
 
@@ -210,7 +211,7 @@ async fn describe_replica(
 
     let identity = storage::read_identity(&agent.store, id).await?;
     let epochs = EpochsResponse { repair: recorded.repair, push: recorded.highest_push() };
-    let removal = storage::identity::read_removal_marker(&agent.store, id).await?;
+    let removal = storage::removal_marker::read_removal_marker(&agent.store, id).await?;
     Ok(StoredReplica { repository: id, identity, checksum, problem, bytes, epochs, removal })
 }
 
@@ -237,12 +238,7 @@ pub(super) async fn put_identity(
 ) -> Result<NoContent, RpcError> {
     let id = call.repository()?;
     let identity = call.json().await?;
-    if identity.repository != id {
-        return Err(RpcError::new(
-            RpcErrorCode::BadRequest,
-            "the body names a different repository",
-        ));
-    }
+    check_same_repository(id, identity.repository)?;
     let guards = lock_exclusive(&agent, id, &call.verified.grant).await?;
     let store = Arc::clone(&agent.store);
     let written =
@@ -260,6 +256,6 @@ pub(super) async fn put_removal_marker(
 ) -> Result<NoContent, RpcError> {
     let id = call.repository()?;
     let marker = call.json().await?;
-    storage::identity::write_removal_marker(&agent.store, id, marker).await?;
+    storage::removal_marker::write_removal_marker(&agent.store, id, marker).await?;
     Ok(NoContent)
 }

@@ -19,10 +19,11 @@ use trued_model::wire::read::{InspectResponse, RefState};
 use trued_model::wire::{Manifest, RpcError, RpcErrorCode, calls};
 use trued_runtime::shutdown::failpoint;
 
+use super::acquire_permit;
 use super::handler::Authorized;
 use super::shares::acquire_for_client;
-use super::{AgentState, acquire_permit};
 use crate::inventory::Inventory;
+use crate::state::AgentState;
 use crate::storage;
 
 /// Interval at which a pin is renewed during a transfer. The pin lasts fifteen times as long.

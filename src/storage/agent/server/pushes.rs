@@ -16,16 +16,18 @@ use trued_model::wire::push::{
 use trued_model::wire::{CopyResponse, RpcError, RpcErrorCode, calls};
 use trued_runtime::body::with_idle_timeout;
 
+use super::acquire_permit;
 use super::guards::{WriterGuards, check_same_repository, source};
 use super::handler::Authorized;
 use super::imports::{UPLOAD_IDLE_TIMEOUT, drain_body};
 use super::objects::FILE_CHUNK_SIZE;
-use super::{AgentState, acquire_permit};
 use crate::fencing::PushPurpose;
 use crate::operation::{self, ProgressStream};
-use crate::push::{self, PushRecord, ReceivingPush};
-use crate::storage;
+use crate::push_sessions::ReceivingPush;
+use crate::push_sessions::record::PushRecord;
+use crate::state::AgentState;
 use crate::store::{OperationContext, ReplicaStore};
+use crate::{push, storage};
 
 /// The most commands whose refs are returned when a push begins.
 const MAX_SELECTED_COMMANDS: usize = 16;

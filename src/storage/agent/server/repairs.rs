@@ -20,18 +20,18 @@ use trued_model::wire::{
     RpcErrorCode, VerifyResponse, calls,
 };
 
+use super::acquire_permit;
 use super::guards::{
     WriterGuards, check_same_repository, fence, lock_concurrent, lock_exclusive,
     lock_without_permit, source,
 };
 use super::handler::Authorized;
-use super::{AgentState, acquire_permit};
 use crate::fencing::WriteGuard;
 use crate::inventory::fingerprint::is_permanent;
 use crate::inventory::{ActivityGuard, Fingerprint};
 use crate::operation::{self, ProgressStream};
-use crate::space::ballast;
-use crate::storage;
+use crate::state::AgentState;
+use crate::{ballast, storage};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Depth {
@@ -167,8 +167,8 @@ pub(super) async fn replicate(
             .cancel
             .run_until_cancelled(permit)
             .await
-            .ok_or_else(storage::errors::cancelled)??;
-        storage::replicate(store, id, &source, &request, &work).await
+            .ok_or_else(crate::errors::cancelled)??;
+        storage::replicate(store, &source, &request, &work).await
     }))
 }
 

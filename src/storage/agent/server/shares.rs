@@ -7,7 +7,8 @@ use trued_model::client::{CLIENT_HEADER, Client};
 use trued_model::wire::RpcError;
 use trued_runtime::fair_share::{FairPermit, FairSemaphore};
 
-use super::{deadline, limit_error};
+use super::deadline;
+use crate::errors::limit_error;
 
 /// Returns the client that the request names. Requests that name none, such as those of hooks,
 /// share one identity.

@@ -15,6 +15,7 @@ use super::super::testing::{
 };
 use super::super::{AgentError, AgentOptions, Listen, operation, run};
 use super::*;
+use crate::fencing::EpochRegistry;
 use crate::layout::RootLayout;
 use axum::routing::post;
 use reqwest::{Method, RequestBuilder};
@@ -23,15 +24,15 @@ use std::path::Path;
 use std::process::Command;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
-use trued_model::ByteSize;
-use trued_model::Timestamp;
 use trued_model::grant::{Action, Endpoint, GRANT_HEADER, Grant, Role};
 use trued_model::id::RepositoryId;
 use trued_model::wire::read::DEADLINE_HEADER;
 use trued_model::wire::{
     AgentStatus, InventoryPage, KeyList, OperationProgress, TrustedComponents,
 };
+use trued_model::{ByteSize, Timestamp};
 use trued_runtime::mtls::git_pin;
+use trued_runtime::shutdown::Shutdown;
 use trued_testkit::git::git as local_git;
 use trued_testkit::{secs, wait_for, wait_until_async};
 

@@ -12,6 +12,7 @@ use trued_git::io_error::write_error_code;
 use trued_git::{GitCommand, GitError};
 use trued_model::wire::RpcErrorCode;
 
+use crate::ballast;
 use crate::durable::{self, Durability};
 use crate::store::ReplicaStore;
 
@@ -47,8 +48,8 @@ pub(super) async fn self_test(
     store: &Arc<ReplicaStore>,
     cancel: &CancellationToken,
 ) -> Result<(), SelfTestFailure> {
-    let space = Arc::clone(&store.space);
-    if let Ok(Err(error)) = trued_runtime::blocking::run(move || space.restore_ballast()).await {
+    let layout = store.layout.clone();
+    if let Ok(Err(error)) = trued_runtime::blocking::run(move || ballast::restore(&layout)).await {
         tracing::debug!(%error, "cannot allocate the ballast");
     }
 

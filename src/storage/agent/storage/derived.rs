@@ -5,7 +5,7 @@
 //! on a replica whose objects are intact. They store no repository content: a corrupt one is
 //! deleted, and a later repack recreates it.
 
-use super::{disk, packs};
+use crate::{disk, file_checksums, pack_files};
 use std::fs;
 use std::path::Path;
 use trued_git::io_error::read_error;
@@ -23,7 +23,7 @@ const MULTI_PACK_INDEX: &str = "objects/pack/multi-pack-index";
 pub(super) fn is_index_path(path: &str) -> bool {
     let layer = path.strip_prefix(SPLIT_GRAPH).and_then(|name| name.strip_prefix("/graph-"));
     [GRAPH, GRAPH_CHAIN, MULTI_PACK_INDEX].contains(&path)
-        || layer.and_then(|name| name.strip_suffix(".graph")).is_some_and(packs::is_hash)
+        || layer.and_then(|name| name.strip_suffix(".graph")).is_some_and(pack_files::is_hash)
 }
 
 /// Lists the readable files that [`is_index_path`] accepts. Blocks.
@@ -64,7 +64,7 @@ fn remove_corrupt_graph_and(
     let mut removed = Vec::new();
     for name in others.chain([GRAPH.to_owned()]) {
         let path = repository.join(&name);
-        if path.is_file() && !packs::has_valid_checksum(&path, format)? {
+        if path.is_file() && !file_checksums::has_valid_checksum(&path, format)? {
             fs::remove_file(&path)
                 .map_err(|error| disk::io_error("cannot delete", &path, &error))?;
             removed.push(name);
@@ -115,7 +115,7 @@ fn check_split_graph(directory: &Path, format: ObjectFormat) -> Result<(), RpcEr
     let chain = fs::read_to_string(directory.join("commit-graph-chain"))
         .map_err(|error| read_error("cannot read the commit-graph chain", &error))?;
     for hash in chain.trim_end_matches('\n').split('\n') {
-        packs::verify_checksum(&directory.join(format!("graph-{hash}.graph")), format)?;
+        file_checksums::verify_checksum(&directory.join(format!("graph-{hash}.graph")), format)?;
     }
     Ok(())
 }

@@ -23,12 +23,15 @@ use trued_pack::connectivity::PeeledTags;
 use trued_runtime::shutdown::failpoint;
 
 use self::source::ForkSource;
-use super::base::{self, BaseCache, LinkedBase, TopUp};
-use super::errors::{bad_request, cancelled};
-use super::shared_files::{Reuse, link_intact_base};
+use super::shared_files::link_intact_base;
 use super::staging::StagingDir;
-use super::{disk, import, packs, ref_writer, replica_dir};
-use crate::store::{OperationContext, ReplicaStore, Reservation};
+use super::{import, packs, ref_writer, replica_dir};
+use crate::base::{self, BaseCache, LinkedBase, TopUp};
+use crate::disk;
+use crate::errors::{bad_request, cancelled};
+use crate::space::Reservation;
+use crate::store::shared_reads::Reuse;
+use crate::store::{OperationContext, ReplicaStore};
 
 /// A smaller source is copied, because sharing would save less than it costs to track.
 const MIN_SHARED_BYTES: ByteSize = ByteSize::mib(1);
@@ -279,7 +282,7 @@ impl Forker<'_> {
             return Ok(turn);
         }
         // Otherwise a burst of forks would hold every transfer permit for as long as one build.
-        if let Some(place) = store.bases.waiting_place(self.ref_bytes) {
+        if let Some(place) = store.waiting_forks.try_admit(self.ref_bytes) {
             drop(self.permit.replace(place));
         }
         self.work.wait_for("waiting for the base", turn).await.ok_or_else(cancelled)

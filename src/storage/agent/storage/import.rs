@@ -3,12 +3,14 @@
 //! Objects are not checked with fsck, because old histories contain malformed ones. The only
 //! requirement is that everything reachable from a ref is present.
 
-use super::errors::{bad_request, cancelled, exists_error};
 use super::objects::{self, GitContext};
 use super::small_copy::MAX_INFLATED;
 use super::staging::StagingDir;
-use super::{disk, packs, ref_writer, replica_dir};
-use crate::store::{OperationContext, ReplicaStore, Reservation};
+use super::{packs, ref_writer, replica_dir};
+use crate::disk;
+use crate::errors::{bad_request, cancelled, exists_error};
+use crate::space::Reservation;
+use crate::store::{OperationContext, ReplicaStore};
 use base64::Engine as _;
 use std::ffi::OsString;
 use std::path::Path;
@@ -21,11 +23,9 @@ use trued_model::ByteSize;
 use trued_model::attempt::SMALL_REPOSITORY;
 use trued_model::checksum::{Checksum, RefTarget};
 use trued_model::fleet::ObjectFormat;
-use trued_model::grant::Receipt;
 use trued_model::id::RepositoryId;
 use trued_model::wire::{ImportRequest, ImportResponse, PackResponse, RpcError, RpcErrorCode};
 use trued_pack::connectivity::{self, IndexedPack, PeeledTags};
-use trued_runtime::clock;
 
 /// Suffix of an import's staging directory.
 const STAGING_SUFFIX: &str = "import";
@@ -145,10 +145,12 @@ pub async fn import_finish(
     permit: Option<OwnedSemaphorePermit>,
 ) -> Result<ImportResponse, RpcError> {
     let format = request.identity.object_format;
-    super::check_same_repository(id, request.identity.repository)?;
-    let refs = decode_refs(&request.refs, &request.head, format)?;
+    let exists = tokio::fs::symlink_metadata(store.layout.repository(id)).await.is_ok();
+    // `BadRequest` tells the caller that there is no replica, so that it may abandon the import.
+    let refs = decode_refs(&request.refs, &request.head, format)
+        .map_err(|error| if exists { exists_error(id) } else { error })?;
     let checksum = refs.checksum(&store.key, format);
-    if tokio::fs::symlink_metadata(store.layout.repository(id)).await.is_ok() {
+    if exists {
         return confirm_existing(store, id, checksum).await;
     }
 
@@ -271,8 +273,8 @@ pub(super) async fn confirm_existing(
 
     // The agent may have crashed between the rename and the directory sync. Sync before confirming.
     let replica_path = store.layout.repository(id);
-    disk::blocking(move || replica_path.parent().map_or(Ok(()), disk::sync_directory)).await?;
-    Ok(ImportResponse { existed: true, ..build_response(store, id, expected).await? })
+    disk::blocking(move || replica_path.parent().map_or(Ok(()), disk::sync)).await?;
+    build_response(store, id, expected).await
 }
 
 async fn build_response(
@@ -282,13 +284,5 @@ async fn build_response(
 ) -> Result<ImportResponse, RpcError> {
     let path = store.layout.repository(id);
     let bytes = disk::blocking(move || Ok(disk::usage(&path))).await?;
-    let receipt = Receipt {
-        fleet: store.fleet.clone(),
-        fileserver: store.fileserver.clone(),
-        repository: id,
-        checksum,
-        bytes,
-        at: clock::now(),
-    };
-    Ok(ImportResponse { receipt: receipt.sign(&store.signer), checksum, existed: false })
+    Ok(ImportResponse { checksum, bytes })
 }

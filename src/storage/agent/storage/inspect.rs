@@ -7,6 +7,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use trued_model::id::RepositoryId;
+use trued_model::push::is_object_id;
 use trued_model::wire::read::{InspectRequest, InspectResponse};
 use trued_model::wire::{RpcError, RpcErrorCode};
 
@@ -21,15 +22,15 @@ pub async fn inspect(
     id: RepositoryId,
     request: &InspectRequest,
 ) -> Result<InspectResponse, RpcError> {
+    let _pin = store.pins.read(id).await;
+    let replica = replica_dir::open(store, id).await?;
+
     // The IDs become arguments of git, so they must not be options or revision expressions.
     let updated = request.updates.iter().flat_map(|(old, new)| [old, new]);
-    let is_hex = |oid: &String| oid.bytes().all(|byte| byte.is_ascii_hexdigit());
-    if !request.objects.iter().chain(updated).all(is_hex) {
+    if !request.objects.iter().chain(updated).all(|oid| is_object_id(oid, replica.format)) {
         return Err(RpcError::new(RpcErrorCode::BadRequest, "invalid object ID"));
     }
 
-    let _pin = store.pins.read(id).await;
-    let replica = replica_dir::open(store, id).await?;
     let cancel = CancellationToken::new();
     let context = GitContext {
         git: &store.client_git,
@@ -43,18 +44,13 @@ pub async fn inspect(
     let deadline = Instant::now() + WALK_BUDGET;
     let mut forced = Vec::new();
     for (old, new) in &request.updates {
-        let arguments = ["merge-base", "--is-ancestor", old.as_str(), new.as_str()];
+        let arguments = objects::is_ancestor_arguments(old, new);
         let walk = tokio::time::timeout_at(deadline, context.output(&arguments, b"", MAX_OUTPUT));
         // The updates that remain after a timeout or a failure are reported as unknown.
         let Ok(result) = walk.await else { break };
         let log = |error: &RpcError| tracing::debug!(%error, "cannot check for a forced update");
         let Ok(output) = result.inspect_err(log) else { break };
-        // Older versions of git also exit with 1 if they cannot read part of the history.
-        forced.push(match output.code {
-            Some(0) => Some(false),
-            Some(1) if output.stderr.is_empty() => Some(true),
-            _ => None,
-        });
+        forced.push(objects::is_ancestor_answer(&output).map(|is_ancestor| !is_ancestor));
     }
     forced.resize(request.updates.len(), None);
     Ok(InspectResponse { missing, forced })

@@ -1,6 +1,7 @@
 //! Finds the LFS objects that a replica's history refers to, for forks.
 
-use super::{disk, replica_dir};
+use super::replica_dir;
+use crate::disk;
 use crate::store::ReplicaStore;
 use std::collections::BTreeSet;
 use trued_git::lfs::{Pointer, visit_pointers};

@@ -4,7 +4,8 @@
 //! A pin is an in-memory lease. A restarted agent deletes nothing until transfers have had time to
 //! pin again. An unreleased pin ends early when a higher epoch shows that its holder is stale.
 
-use super::{derived, disk, packs, replica_dir};
+use super::{derived, packs, replica_dir};
+use crate::disk;
 use crate::store::ReplicaStore;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;

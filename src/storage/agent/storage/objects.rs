@@ -1,7 +1,8 @@
 //! Object queries that need git, and fetching of missing objects.
 
+use super::packs;
 use super::peer::PeerClient;
-use super::{disk, packs};
+use crate::{disk, pack_files};
 use std::ffi::OsString;
 use std::path::Path;
 use std::time::Duration;
@@ -90,6 +91,21 @@ impl GitContext<'_> {
             None => git.communicate(input, max_output, GIT_TIMEOUT, self.cancel).await,
         };
         result.map_err(|error| process_error(&error))
+    }
+}
+
+/// Returns the arguments that ask git whether `old` is an ancestor of `new`.
+pub(super) const fn is_ancestor_arguments<'a>(old: &'a str, new: &'a str) -> [&'a str; 4] {
+    ["merge-base", "--is-ancestor", old, new]
+}
+
+/// Returns git's answer to [`is_ancestor_arguments`], or `None` if it failed.
+pub(super) fn is_ancestor_answer(output: &GitOutput) -> Option<bool> {
+    match output.code {
+        Some(0) => Some(true),
+        // Older versions of git also exit with 1 if they cannot read part of the history.
+        Some(1) if output.stderr.is_empty() => Some(false),
+        _ => None,
     }
 }
 
@@ -239,7 +255,7 @@ pub(super) async fn fetch(
     let path = context.repository.to_path_buf();
     let shares_packs = disk::blocking(move || {
         let objects = path.join("objects");
-        packs::has_shared_pack(&objects)
+        pack_files::has_shared_pack(&objects)
             .map_err(|error| disk::io_error("cannot inspect", &objects, &error))
     })
     .await?;
@@ -283,7 +299,7 @@ pub(super) async fn pack_refs(context: GitContext<'_>) -> Result<(), RpcError> {
     disk::blocking(move || {
         disk::remove_empty_ref_directories(&repository);
         disk::sync_tree(&repository.join("refs"))?;
-        disk::sync_directory(&repository)
+        disk::sync(&repository)
     })
     .await
 }

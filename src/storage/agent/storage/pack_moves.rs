@@ -4,8 +4,9 @@
 //! therefore exists from before the first file moves until after the last. An incomplete pack with
 //! a marker is ignored; one without a marker is corruption.
 
-use super::disk;
+use crate::disk;
 use crate::inventory::{ChangedFiles, Inventory};
+use crate::pack_files::stems_with_extension;
 use crate::store::ReplicaStore;
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -37,7 +38,7 @@ pub(super) async fn install(
     let to = pack_directory(store, id);
     disk::blocking(move || {
         install_unsynced(&inventory, id, &sources, &to)?;
-        disk::sync_directory(&to)
+        disk::sync(&to)
     })
     .await
 }
@@ -116,12 +117,12 @@ fn delete_files(directory: &Path, packs: &BTreeSet<String>) -> Result<(), RpcErr
     // The markers must be durable before the first file is deleted, and remain until the last
     // deletion is durable.
     create_markers(directory, packs, MOVING)?;
-    disk::sync_directory(directory)?;
+    disk::sync(directory)?;
     for extension in DELETION_ORDER {
         remove_with_extension(directory, packs, extension)?;
         failpoint("packs.deleting");
     }
-    disk::sync_directory(directory)?;
+    disk::sync(directory)?;
     remove_with_extension(directory, packs, MOVING)
 }
 
@@ -136,7 +137,7 @@ pub(super) fn clean_up(directory: &Path) -> Result<(), RpcError> {
 /// Marks packs as replaced by newer ones.
 pub(super) fn mark_replaced(directory: &Path, packs: &BTreeSet<String>) -> Result<(), RpcError> {
     create_markers(directory, packs, REPLACED)?;
-    disk::sync_directory(directory)
+    disk::sync(directory)
 }
 
 /// Returns the packs marked as replaced.
@@ -151,12 +152,6 @@ pub(super) fn incomplete(names: &[String]) -> BTreeSet<String> {
         |stem: &str, extension: &str| names.binary_search(&format!("{stem}.{extension}")).is_ok();
     let moving = stems_with_extension(names, MOVING).into_iter();
     moving.filter(|stem| !exists(stem, "pack") || !exists(stem, "idx")).collect()
-}
-
-/// Returns the stems of the names with this extension.
-pub(super) fn stems_with_extension(names: &[String], extension: &str) -> BTreeSet<String> {
-    let split = names.iter().filter_map(|name| name.rsplit_once('.'));
-    split.filter(|(_, found)| *found == extension).map(|(stem, _)| stem.to_owned()).collect()
 }
 
 fn create_markers(

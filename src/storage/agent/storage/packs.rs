@@ -4,9 +4,12 @@
 //! index, which detects truncated or mismatched files in a few reads. The *full* check hashes every
 //! byte against the trailer and is used after a transfer.
 
-use super::base::{self, LinkedBase};
-use super::errors::corrupt_error;
-use super::{derived, disk, file_checksums, pack_moves};
+use super::{derived, pack_moves};
+use crate::base::{self, LinkedBase};
+use crate::disk;
+use crate::errors::corrupt_error;
+use crate::file_checksums::verify_checksum;
+use crate::pack_files::{self, is_lower_hex, is_pack_name};
 use std::collections::{BTreeSet, HashSet};
 use std::fmt::Write as _;
 use std::fs::{self, File};
@@ -18,7 +21,7 @@ use trued_git::pack::PackHeader;
 use trued_model::ByteSize;
 use trued_model::base::SharedBase;
 use trued_model::fleet::ObjectFormat;
-use trued_model::wire::{ManifestFile, PackStats, RpcError, RpcErrorCode};
+use trued_model::wire::{ManifestFile, PackStats, RpcError};
 use trued_pack::NewPack;
 
 /// Extensions of the files that belong to a pack and are transferred with it.
@@ -155,27 +158,6 @@ impl ObjectSizes {
     }
 }
 
-/// Whether a pack in the object directory `objects` has other hard links, or is a base and may get
-/// them. Blocks.
-pub(crate) fn has_shared_pack(objects: &Path) -> std::io::Result<bool> {
-    let entries = match fs::read_dir(objects.join("pack")) {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(false),
-        entries => entries?,
-    };
-    for entry in entries {
-        let entry = entry?;
-        let is_shared = match entry.path().extension().and_then(std::ffi::OsStr::to_str) {
-            Some("keep") => true,
-            Some("pack") => entry.metadata().is_ok_and(|metadata| metadata.nlink() > 1),
-            _ => false,
-        };
-        if is_shared {
-            return Ok(true);
-        }
-    }
-    Ok(false)
-}
-
 /// Measures how a repository's objects are stored, without reading any of them. Blocks.
 pub(super) fn stats(repository: &Path) -> Result<PackStats, RpcError> {
     Ok(scan(repository)?.stats())
@@ -197,18 +179,6 @@ pub(super) fn is_object_path(path: &str) -> bool {
             && matches!(suffix.len(), 38 | 62)
             && is_lower_hex(suffix)
     })
-}
-
-fn is_pack_name(stem: &str) -> bool {
-    stem.strip_prefix("pack-").is_some_and(is_hash)
-}
-
-pub(super) fn is_hash(text: &str) -> bool {
-    matches!(text.len(), 40 | 64) && is_lower_hex(text)
-}
-
-fn is_lower_hex(text: &str) -> bool {
-    text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
 }
 
 /// Lists object files. A symlink or a pack with a non-standard name counts as corruption.
@@ -256,9 +226,9 @@ fn scan_directory(
 ) -> Result<(), RpcError> {
     let files = list_object_directory(&repository.join(directory))?;
     let incomplete = pack_moves::incomplete(&files);
-    into.replaced.append(&mut pack_moves::stems_with_extension(&files, pack_moves::REPLACED));
+    into.replaced.append(&mut pack_files::stems_with_extension(&files, pack_moves::REPLACED));
     // Most replicas have no `.keep` file. The length of a pack's name gives the object format.
-    let kept = pack_moves::stems_with_extension(&files, "keep");
+    let kept = pack_files::stems_with_extension(&files, "keep");
     if let Some(stem) = kept.iter().find(|stem| is_pack_name(stem)) {
         let is_sha1 = stem.len() == "pack-".len() + ObjectFormat::Sha1.hex_len();
         let format = if is_sha1 { ObjectFormat::Sha1 } else { ObjectFormat::Sha256 };
@@ -432,23 +402,6 @@ fn read_pack(path: &Path, hash_len: usize) -> std::io::Result<PackEnds> {
     file.seek(SeekFrom::End(-i64::try_from(hash_len).unwrap_or(0)))?;
     file.read_exact(&mut trailer)?;
     Ok(PackEnds { header, trailer })
-}
-
-/// Verifies the trailing checksum of a pack or related file.
-pub(super) fn verify_checksum(path: &Path, format: ObjectFormat) -> Result<(), RpcError> {
-    match file_checksums::matches_hash(path, format) {
-        Ok(true) => Ok(()),
-        Ok(false) => Err(corrupt_error("does not match its checksum".to_owned())),
-        Err(error) => Err(read_error("cannot be read", &error)),
-    }
-}
-
-/// Whether a file is readable and matches its trailing checksum. Resource exhaustion is an error.
-pub(super) fn has_valid_checksum(path: &Path, format: ObjectFormat) -> Result<bool, RpcError> {
-    match verify_checksum(path, format) {
-        Err(error) if error.code == RpcErrorCode::Corrupt => Ok(false),
-        result => result.map(|()| true),
-    }
 }
 
 /// Deletes corrupt derived files, verifies the checksums of all other pack files, and compares

@@ -3,9 +3,9 @@
 //! Requests carry the grant of the incoming request. Small calls are retried three times, and an
 //! interrupted download resumes at its last offset. All responses are validated.
 
-use super::disk;
-use super::errors::cancelled;
 use super::manifest::is_listable;
+use crate::disk;
+use crate::errors::cancelled;
 use crate::peer_connector::PeerConnector;
 use crate::store::{ReplicaStore, SourceReplica};
 use futures::{FutureExt as _, StreamExt as _, TryFutureExt as _};

@@ -1,7 +1,8 @@
 //! Deletes a repository's unreachable objects from this fileserver, together with every other copy
 //! of the repository that the agent has kept.
 
-use super::{disk, repack};
+use super::repack;
+use crate::disk;
 use crate::layout::{INGEST_SUFFIX, RootLayout};
 use crate::store::{OperationContext, ReplicaStore};
 use std::path::{Path, PathBuf};
@@ -61,7 +62,7 @@ fn remove_entries(directory: &Path, id: RepositoryId) -> Result<usize, RpcError>
 
     for tree in &trees {
         disk::remove_tree(tree)?;
-        disk::sync_directory(directory)?;
+        disk::sync(directory)?;
     }
     disk::remove_files(&files)?;
     Ok(trees.len())

@@ -7,6 +7,7 @@
 //! push as a whole is committed is decided elsewhere.
 
 mod ancestry;
+mod commands;
 mod commit;
 mod connectivity;
 mod fast_path;
@@ -15,13 +16,15 @@ mod ingest;
 mod install;
 mod object_sizes;
 mod prepare;
+mod staged;
 mod transaction;
 
 pub use commit::{pack_loose_refs, recover_push};
 pub use fsck::{SeverityError, severities};
-pub use ingest::{StagedObjects, ingest};
+pub use ingest::ingest;
 pub(crate) use object_sizes::ObjectSizeCheck;
 pub use prepare::{PreparedPush, interrupted_pushes, prepare};
+pub use staged::StagedObjects;
 
 use trued_model::wire::push::LIMIT_EXCEEDED;
 use trued_model::wire::{RpcError, RpcErrorCode};

@@ -21,11 +21,10 @@ use trued_model::{ByteSize, Timestamp};
 use trued_runtime::clock;
 use trued_runtime::shutdown::failpoint;
 
-use super::{disk, errors, identity};
 use crate::durable::{self, Durability};
 use crate::layout::RootLayout;
-use crate::space::ballast;
 use crate::store::ReplicaStore;
+use crate::{ballast, disk, errors, identity};
 
 /// Maximum number of entries in a page.
 const MAX_PAGE_SIZE: usize = 5_000;
@@ -224,7 +223,7 @@ impl PlannedMove {
         }
         let bytes = disk::unshared_usage(&from);
         let quarantine = layout.quarantine();
-        disk::create_directories(layout.root(), &quarantine)?;
+        disk::create_directories(&quarantine)?;
         let identity = identity::try_read(&layout.identity(id))?;
         let metadata = QuarantineMetadata { repository: id, at: now, reason, bytes, identity };
         let name = format!("{}.git", unused_name(&quarantine, id, now));
@@ -382,7 +381,7 @@ pub async fn purge(
             _ => {}
         }
         if existed {
-            disk::sync_directory(&layout.quarantine())?;
+            disk::sync(&layout.quarantine())?;
         }
         Ok(PurgeResponse { existed, bytes })
     })

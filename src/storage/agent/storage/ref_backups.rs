@@ -10,7 +10,7 @@ use trued_model::id::RepositoryId;
 use trued_model::wire::RpcError;
 use trued_runtime::clock;
 
-use super::disk;
+use crate::disk;
 use crate::store::ReplicaStore;
 
 const MILLIS_PER_DAY: i64 = 24 * 60 * 60 * 1_000;
@@ -24,12 +24,11 @@ pub(super) async fn back_up_refs(
     refs: &RefSnapshot,
 ) -> Result<(), RpcError> {
     let now = clock::now().as_millis();
-    let root = store.layout.root().to_path_buf();
     let backups = store.layout.ref_backups();
     let text = refs.to_text();
     disk::blocking(move || {
         let day = backups.join((now / MILLIS_PER_DAY).to_string());
-        disk::create_directories(&root, &day)?;
+        disk::create_directories(&day)?;
         remove_expired_backups(&backups, now / MILLIS_PER_DAY - RETENTION_DAYS);
         disk::write_atomic(&day.join(format!("{id}-{now}.refs")), &text)
     })

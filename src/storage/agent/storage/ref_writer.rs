@@ -1,7 +1,7 @@
 //! Writes refs: all at once for a staged replica, or as a diff for one that may have readers.
 
-use super::disk;
 use super::objects::{self, GitContext};
+use crate::disk;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
 use std::fs;
@@ -233,7 +233,7 @@ async fn sync_refs(context: GitContext<'_>) -> Result<(), RpcError> {
         disk::remove_empty_ref_directories(&repository);
         disk::sync_tree(&repository.join("refs"))?;
         disk::sync(&repository.join("HEAD"))?;
-        disk::sync_directory(&repository)
+        disk::sync(&repository)
     })
     .await
 }
@@ -282,7 +282,7 @@ fn rewrite_packed_refs(
         fs::rename(&lock, repository.join("packed-refs"))
     };
     replace().map_err(|error| disk::io_error("cannot write", &lock, &error))?;
-    disk::sync_directory(repository)?;
+    disk::sync(repository)?;
 
     for (name, _) in updates {
         let loose = repository.join(OsStr::from_bytes(name));

@@ -18,13 +18,15 @@ mod sharing;
 mod top_up;
 mod unreached;
 
-use super::base::{LinkedBase, pack_file};
 use super::objects::{self, GIT_TIMEOUT, GitContext, exit_error, lines, process_error};
 use super::packs::{self, ObjectListing};
-use super::shared_files::{Reuse, SharedFiles, diagnose_shared_files};
-use super::{derived, disk, errors, is_pinned, pack_moves, replica_dir, sanitize};
+use super::shared_files::{SharedFiles, diagnose_shared_files};
+use super::{derived, is_pinned, pack_moves, replica_dir, sanitize};
+use crate::base::pack_file;
 use crate::pins::DeletionGuard;
+use crate::store::shared_reads::Reuse;
 use crate::store::{OperationContext, ReplicaStore};
+use crate::{disk, errors};
 use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::fs::{self, File};

@@ -1,7 +1,8 @@
 //! Opens a replica for git, after checking its layout and restoring the standard configuration.
 
-use super::{disk, identity, sanitize};
-use crate::inventory::fingerprint::contents_if_readable;
+use super::sanitize;
+use crate::disk::{self, contents_if_readable};
+use crate::identity;
 use crate::layout::RootLayout;
 use crate::ref_cache::RefSource;
 use crate::store::ReplicaStore;

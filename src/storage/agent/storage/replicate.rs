@@ -8,12 +8,14 @@
 
 mod sharing;
 
-use super::base::LinkedBase;
 use super::objects::{self, GitContext};
 use super::peer::PeerClient;
 use super::staging::StagingDir;
-use super::{derived, disk, errors, packs, ref_writer, scrub};
-use crate::store::{OperationContext, ReplicaStore, Reservation, SourceReplica};
+use super::{derived, packs, ref_writer, scrub};
+use crate::base::LinkedBase;
+use crate::space::Reservation;
+use crate::store::{OperationContext, ReplicaStore, SourceReplica};
+use crate::{disk, errors};
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -23,7 +25,6 @@ use trued_git::refs::RefSnapshot;
 use trued_model::ByteSize;
 use trued_model::checksum::Checksum;
 use trued_model::humanize::format_count;
-use trued_model::id::RepositoryId;
 use trued_model::wire::query::ReleaseQuery;
 use trued_model::wire::{
     CopyResponse, Manifest, ManifestFile, ReplicaIdentity, ReplicateRequest, RpcError, RpcErrorCode,
@@ -46,12 +47,10 @@ pub(super) struct StagedReplica {
 /// Creates a new replica from the source. Callers first try [`super::SmallCopies`].
 pub async fn replicate(
     store: &ReplicaStore,
-    id: RepositoryId,
     source: &SourceReplica,
     request: &ReplicateRequest,
     work: &OperationContext,
 ) -> Result<CopyResponse, RpcError> {
-    super::check_same_repository(id, request.identity.repository)?;
     let identity = &request.identity;
     let replica_path = store.layout.repository(identity.repository);
     if tokio::fs::symlink_metadata(&replica_path).await.is_ok() {

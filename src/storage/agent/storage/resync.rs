@@ -23,8 +23,9 @@ use super::peer::PeerClient;
 use super::ref_backups::back_up_refs;
 use super::ref_writer::RefDiff;
 use super::shared_files::{SharedFiles, diagnose_shared_files};
-use super::{derived, disk, errors, identity, packs, quarantine, replicate, sanitize};
+use super::{derived, packs, quarantine, replicate, sanitize};
 use crate::store::{OperationContext, ReplicaStore, SourceReplica};
+use crate::{disk, errors, identity};
 
 /// Maximum number of removed files that the summary names.
 const MAX_NAMED_FILES: usize = 5;
@@ -37,7 +38,6 @@ pub async fn resync(
     request: &ResyncRequest,
     work: &OperationContext,
 ) -> Result<CopyResponse, RpcError> {
-    super::check_same_repository(id, request.identity.repository)?;
     let replica_path = store.layout.repository(id);
     let committed = identity::version(&store.layout.identity(id))?;
     let exists = tokio::fs::symlink_metadata(&replica_path).await.is_ok();

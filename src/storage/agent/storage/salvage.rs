@@ -12,8 +12,9 @@ use super::objects::{self, GitContext};
 use super::peer::PeerClient;
 use super::replicate::{self, StagedReplica};
 use super::staging::StagingDir;
-use super::{disk, errors, packs, quarantine, ref_writer};
+use super::{packs, quarantine, ref_writer};
 use crate::store::{OperationContext, ReplicaStore, SourceReplica};
+use crate::{disk, errors, file_checksums};
 use futures::FutureExt as _;
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -289,7 +290,7 @@ impl Salvage<'_> {
         let format = self.request.identity.object_format;
         for pack in pack_paths {
             let index = pack.with_extension("idx");
-            if disk::blocking(move || packs::has_valid_checksum(&index, format)).await? {
+            if disk::blocking(move || file_checksums::has_valid_checksum(&index, format)).await? {
                 return Ok(Some(pack.with_extension("idx")));
             }
         }

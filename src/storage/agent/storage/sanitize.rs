@@ -5,8 +5,9 @@
 //! `config` is therefore compared before each use and rewritten if it differs. The other files are
 //! detected, reported and removed.
 
-use super::errors::corrupt_error;
-use super::{disk, pack_moves};
+use super::pack_moves;
+use crate::disk;
+use crate::errors::corrupt_error;
 use std::fs;
 use std::path::{Path, PathBuf};
 use trued_model::fleet::ObjectFormat;

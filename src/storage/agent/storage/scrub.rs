@@ -8,8 +8,10 @@ mod fork;
 
 use self::fork::ForkScrub;
 use super::objects::{GitContext, exit_error, process_error, verify_files};
-use super::shared_files::{Reuse, SharedFiles};
-use super::{disk, packs, replica_dir, verify};
+use super::shared_files::SharedFiles;
+use super::{packs, replica_dir, verify};
+use crate::disk;
+use crate::store::shared_reads::Reuse;
 use crate::store::{OperationContext, ReplicaStore};
 use std::collections::BTreeSet;
 use std::ffi::OsString;

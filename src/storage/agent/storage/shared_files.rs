@@ -5,19 +5,19 @@
 //! that links it is flagged and reported as corrupt until it is rebuilt. That includes a base's
 //! bitmap and commit-graph, which a fork cannot regenerate without ending the sharing.
 
-use super::base::{self, LinkedBase};
-use super::check_budget::Check;
-use super::{disk, errors, manifest, packs, replica_dir};
+use super::{manifest, packs, replica_dir};
+use crate::bandwidth::BandwidthLimiter;
+use crate::base::{self, LinkedBase};
 use crate::inventory::FileIdentity;
-use crate::store::{BandwidthLimiter, OperationContext, ReplicaStore};
-use hashlink::LruCache;
-use parking_lot::Mutex;
+use crate::store::check_budget::Check;
+use crate::store::shared_reads::{CleanRead, Reuse};
+use crate::store::{OperationContext, ReplicaStore};
+use crate::{disk, errors};
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 use tokio::time::Instant;
 use trued_git::io_error::read_error;
 use trued_model::ByteSize;
@@ -26,79 +26,8 @@ use trued_model::fleet::ObjectFormat;
 use trued_model::id::RepositoryId;
 use trued_model::wire::{RpcError, RpcErrorCode};
 
-/// Files whose last read is remembered. Others are read again.
-const MAX_REMEMBERED: usize = 100_000;
-/// A read is recent for this long, or for as long as it took if that is longer.
-const RECENT: Duration = Duration::from_mins(1);
 /// What a new replica costs apart from its base, in the units of the check budget.
 const LINK_COST: ByteSize = ByteSize::mib(32);
-
-/// Which earlier read of a file makes another unnecessary.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Reuse {
-    Never,
-    /// A recent one for another replica, if even the file's change time is the same.
-    Untouched,
-    /// A recent one. New links, which alter the change time, do not matter.
-    Recent,
-    /// Any one.
-    Any,
-    /// One that began within this time.
-    Period(Duration),
-    /// One that began after this instant. Those who wait for their turn share the next read.
-    Since(Instant),
-}
-
-/// The last clean reads of a fileserver's shared files.
-#[derive(Debug)]
-pub(crate) struct SharedReads(Mutex<LruCache<FileIdentity, Arc<FileReads>>>);
-
-impl Default for SharedReads {
-    fn default() -> Self {
-        Self(Mutex::new(LruCache::new(MAX_REMEMBERED)))
-    }
-}
-
-impl SharedReads {
-    fn of(&self, file: FileIdentity) -> Arc<FileReads> {
-        let mut files = self.0.lock();
-        let reads = files.get(&file).cloned().unwrap_or_default();
-        files.insert(file, Arc::clone(&reads));
-        reads
-    }
-}
-
-#[derive(Debug, Default)]
-struct FileReads {
-    last: Mutex<Option<CleanRead>>,
-    /// Throttled readers take turns among themselves, so that no repair waits for one.
-    throttled: tokio::sync::Mutex<()>,
-    urgent: tokio::sync::Mutex<()>,
-}
-
-#[derive(Debug, Clone, Copy)]
-struct CleanRead {
-    reader: RepositoryId,
-    /// The file's change time in seconds and nanoseconds.
-    changed: [i64; 2],
-    started: Instant,
-    finished: Instant,
-}
-
-impl CleanRead {
-    fn satisfies(&self, reuse: Reuse, reader: RepositoryId, changed: [i64; 2]) -> bool {
-        let took = self.finished - self.started;
-        let is_recent = self.finished.elapsed() < took.max(RECENT);
-        match reuse {
-            Reuse::Never => false,
-            Reuse::Untouched => is_recent && self.reader != reader && self.changed == changed,
-            Reuse::Recent => is_recent,
-            Reuse::Any => true,
-            Reuse::Period(period) => self.started.elapsed() < period,
-            Reuse::Since(instant) => self.started > instant,
-        }
-    }
-}
 
 /// A fork's base, and the top-ups that it links.
 #[derive(Debug)]
@@ -361,28 +290,4 @@ pub(super) async fn diagnose_shared_files(
 ) -> bool {
     let check = Box::pin(has_corrupt_shared_file(store, id));
     work.wait_for("checking shared files", check).await == Some(true)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test(start_paused = true)]
-    async fn only_routine_checks_rely_on_an_old_read() {
-        let sibling = RepositoryId(2);
-        let now = Instant::now();
-        let read =
-            CleanRead { reader: RepositoryId(1), changed: [1, 0], started: now, finished: now };
-        assert!(read.satisfies(Reuse::Untouched, sibling, read.changed));
-        assert!(!read.satisfies(Reuse::Untouched, read.reader, read.changed));
-        assert!(!read.satisfies(Reuse::Untouched, sibling, [2, 0]));
-        assert!(read.satisfies(Reuse::Recent, sibling, [2, 0]));
-        assert!(!read.satisfies(Reuse::Never, sibling, read.changed));
-
-        tokio::time::advance(RECENT).await;
-        for reuse in [Reuse::Untouched, Reuse::Recent, Reuse::Since(now), Reuse::Period(RECENT)] {
-            assert!(!read.satisfies(reuse, sibling, read.changed), "{reuse:?}");
-        }
-        assert!(read.satisfies(Reuse::Period(2 * RECENT), sibling, [2, 0]));
-    }
 }

@@ -31,9 +31,10 @@ use trued_runtime::fair_share::FairSemaphore;
 
 use super::peer::PeerClient;
 use super::staging::StagingDir;
-use super::{derived, disk, errors, manifest, packs, ref_writer, replica_dir, replicate};
+use super::{derived, manifest, packs, ref_writer, replica_dir, replicate};
 use crate::layout::RootLayout;
 use crate::store::{OperationContext, ReplicaStore, SourceReplica};
+use crate::{disk, errors};
 
 const MAX_FILES: usize = 256;
 const MAX_REFS: usize = 2_000;

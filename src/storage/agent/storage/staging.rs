@@ -23,11 +23,11 @@ use trued_model::id::RepositoryId;
 use trued_model::wire::{ManifestFile, ReplicaIdentity, RpcError};
 use trued_runtime::shutdown::failpoint;
 
-use super::errors::exists_error;
-use super::{disk, identity, packs, sanitize};
-use crate::durable;
+use super::{packs, sanitize};
+use crate::errors::exists_error;
 use crate::layout::RootLayout;
 use crate::store::ReplicaStore;
+use crate::{disk, durable, identity};
 
 /// A staging directory. Removed on drop unless it was installed or is kept for resumption.
 #[derive(Debug)]

@@ -6,8 +6,9 @@
 
 use super::objects::{self, GitContext};
 use super::shared_files::{SharedFiles, diagnose_shared_files};
-use super::{derived, disk, identity, packs, replica_dir, sanitize};
+use super::{derived, packs, replica_dir, sanitize};
 use crate::store::{OperationContext, ReplicaStore};
+use crate::{disk, identity};
 use trued_git::refs::RefSnapshot;
 use trued_model::ByteSize;
 use trued_model::checksum::Checksum;

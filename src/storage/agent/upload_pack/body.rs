@@ -1,13 +1,15 @@
 //! Decodes the body of a read request, within size and time limits.
 
-use std::io::Write as _;
+use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::{Body, Bytes};
-use flate2::write::GzDecoder;
-use futures::StreamExt as _;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use parking_lot::Mutex;
 use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 use tokio::time::Instant;
+use trued_git::gzip;
 use trued_runtime::body::{ByteStream, drain, with_idle_timeout};
 use trued_runtime::memory::{MemoryError, Reservation};
 
@@ -79,7 +81,7 @@ impl RequestBody {
             prefix.extend_from_slice(&plain);
             memory.grow_to(prefix.capacity())?;
         }
-        drain(self.decoder.blocks).await;
+        drain(self.decoder.received.stream()).await;
         Ok(memory.attach(prefix))
     }
 
@@ -94,67 +96,67 @@ impl RequestBody {
         }
         drop(stdin);
         // Closing a connection with unread input resets it, and the caller would lose the response.
-        drain(decoder.blocks).await;
+        drain(decoder.received.stream()).await;
         decoder.result.unwrap_or(Ok(()))
     }
 }
 
+/// The body as it arrives. Shared, so that its rest can be discarded without being decompressed.
+struct Received(Arc<Mutex<ByteStream>>);
+
+impl Received {
+    fn stream(&self) -> ByteStream {
+        let blocks = Arc::clone(&self.0);
+        stream::poll_fn(move |context| blocks.lock().poll_next_unpin(context)).boxed()
+    }
+}
+
 struct Decoder {
-    blocks: ByteStream,
-    /// Received bytes that are not yet decoded.
-    pending: Bytes,
-    gzip: Option<GzDecoder<Vec<u8>>>,
-    /// Bytes allowed before the size limit is exceeded.
-    remaining: usize,
+    received: Received,
+    plain: ByteStream,
     /// Set when the body has ended or failed.
     result: Option<Result<(), BodyError>>,
 }
 
 impl Decoder {
     fn new(blocks: ByteStream, encoding: ContentEncoding, limit: usize) -> Self {
-        let gzip = (encoding == ContentEncoding::Gzip).then(|| GzDecoder::new(Vec::new()));
-        Self { blocks, pending: Bytes::new(), gzip, remaining: limit, result: None }
+        let received = Received(Arc::new(Mutex::new(blocks)));
+        let blocks = received.stream().map_err(|_| io::Error::other(BodyError::Incomplete));
+        let blocks = with_limit(blocks.boxed(), limit);
+        let plain = match encoding {
+            ContentEncoding::Identity => blocks,
+            ContentEncoding::Gzip => with_limit(gzip::decompress(blocks), limit),
+        };
+        Self { received, plain, result: None }
     }
 
     /// Returns the next decoded bytes, or `None` after the end or an error. Cancel safe.
     async fn next(&mut self) -> Option<Bytes> {
-        if self.result.is_some() {
-            return None;
+        if self.result.is_none() {
+            self.result = Some(match self.plain.next().await {
+                Some(Ok(block)) => return Some(block),
+                Some(Err(error)) => Err(error.downcast().unwrap_or(BodyError::Gzip)),
+                None => Ok(()),
+            });
         }
-        self.decode().await.inspect_err(|error| self.result = Some(Err(*error))).ok()
+        None
     }
+}
 
-    async fn decode(&mut self) -> Result<Bytes, BodyError> {
-        if self.pending.is_empty() {
-            let Some(block) = self.blocks.next().await else {
-                let tail = self.gzip.take().map_or(Ok(Vec::new()), GzDecoder::finish);
-                self.result = Some(Ok(()));
-                return tail.map(Bytes::from).map_err(|_| BodyError::Gzip);
-            };
-            self.pending = block.map_err(|_| BodyError::Incomplete)?;
-        }
-
-        let (consumed, plain) = match &mut self.gzip {
-            None => (self.pending.len(), self.pending.clone()),
-            // One write inflates about 32 KiB, however well the data is compressed.
-            Some(decoder) => match decoder.write(&self.pending) {
-                Ok(consumed) if consumed > 0 || self.pending.is_empty() => {
-                    (consumed, std::mem::take(decoder.get_mut()).into())
-                }
-                _ => return Err(BodyError::Gzip),
-            },
-        };
-        self.pending = self.pending.slice(consumed..);
-
-        // The limit applies both before and after decompression.
-        let size = plain.len().max(consumed);
-        self.remaining = self.remaining.checked_sub(size).ok_or(BodyError::TooLarge)?;
-        Ok(plain)
-    }
+fn with_limit(blocks: ByteStream, mut remaining: usize) -> ByteStream {
+    let too_large = || io::Error::other(BodyError::TooLarge);
+    let checked = blocks.map(move |block| {
+        let block = block?;
+        remaining = remaining.checked_sub(block.len()).ok_or_else(too_large)?;
+        Ok(block)
+    });
+    checked.boxed()
 }
 
 #[cfg(test)]
 mod tests {
+    use std::io::Write as _;
+
     use flate2::Compression;
     use flate2::write::GzEncoder;
     use trued_model::client::Client;

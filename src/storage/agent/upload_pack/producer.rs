@@ -36,11 +36,12 @@ use super::{
     ref_check_failure,
 };
 use crate::admission::{Decision, Ticket};
+use crate::disk;
 use crate::fetch_cache::SpoolWriter;
 use crate::operation_log::PendingOperation;
 use crate::pins::PackPin;
 use crate::ref_cache::RefSource;
-use crate::storage::{disk, ref_check};
+use crate::storage::ref_check;
 
 /// How long a peer or a hook may accept no data.
 const DIRECT_SEND_TIMEOUT: Duration = Duration::from_secs(8);

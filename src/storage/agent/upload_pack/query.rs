@@ -22,9 +22,9 @@ use super::{
 use crate::content::names;
 use crate::content::objects::{Resolved, Start};
 use crate::content::refs::VisibleRefs;
+use crate::errors::memory_error;
 use crate::fetch_cache::Scope;
-use crate::server::memory_error;
-use crate::storage::{self, disk};
+use crate::{disk, storage};
 
 /// Bytes of memory per byte of a query: its parsed form, and a copy.
 const QUERY_OVERHEAD: usize = 4;

@@ -6,8 +6,8 @@
 
 use super::EXIT_TIMEOUT;
 use crate::storage;
-use crate::storage::check_budget::{Check, GIT_COST};
 use crate::store::ReplicaStore;
+use crate::store::check_budget::{Check, GIT_COST};
 use parking_lot::Mutex;
 use std::collections::HashSet;
 use std::sync::Arc;

@@ -13,11 +13,14 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use tokio::time::{Instant, timeout};
-use trued_db::labels::{self, LabelOwner};
-use trued_db::repositories::forking::{self, ForkOutcome, SourceDetails, WrittenFork};
-use trued_db::{
-    DatabaseError, audit, branch_rules, fileservers, fleet_settings, repositories, route_leases,
-};
+use trued_db::DatabaseError;
+use trued_db::access::audit;
+use trued_db::policy::{branch_rules, fleet_settings};
+use trued_db::storage::repositories;
+use trued_db::storage::repositories::forking::{self, ForkOutcome, SourceDetails, WrittenFork};
+use trued_db::topology::fileservers;
+use trued_db::topology::labels::{self, LabelOwner};
+use trued_model::audit::AuditAction;
 use trued_model::client::Client;
 use trued_model::fleet::Repository;
 use trued_model::hidden_refs::HiddenRefs;
@@ -29,6 +32,7 @@ use trued_object_store::lfs::LfsStore;
 use trued_runtime::memory::MemoryError;
 use trued_runtime::shutdown::failpoint;
 
+use self::replicas::ForkWriter;
 use super::on_push::place_first;
 use super::quota::Account;
 use super::{CreateError, Creation, RepositoryCreator};
@@ -186,8 +190,6 @@ impl RepositoryCreator {
         };
 
         creation.record_restriction(db, id).await;
-        // The name may have led to another repository until now.
-        route_leases::wait_for_outdated(db, id).await;
         tracing::info!(
             repository.id = %id,
             name = options.name,
@@ -266,20 +268,22 @@ impl PendingFork<'_> {
         let db = &self.creator.database;
         let options = self.options;
         let replication_factor = creation.repository.replication_factor;
-        let checksum =
-            self.refs.checksum(&self.coordinator.checksum_key, creation.repository.object_format);
-        let mut replicas = Box::pin(self.write_replicas(creation, chosen, checksum)).await?;
+        let mut writer = ForkWriter::new(self, creation.identity(self.id))?;
+        let mut written =
+            Box::pin(creation.write_replicas(db, self.id, chosen, &mut writer)).await?;
+        let replicas = writer.agreeing(&written)?;
         failpoint("fork.written");
         // After the replicas, because the purge of an orphan is what deletes leftover LFS objects.
         let copied = Box::pin(self.copy_lfs_objects(&replicas, creation.fleet)).await?;
-        self.drop_drained(&mut replicas, replication_factor).await?;
+        written.drop_drained(db).await?;
+        let replicas = writer.agreeing(&written)?;
         if let Some(check) = &options.access_check {
             check.verify().await?;
         }
 
         let event = audit::AuditEvent {
             actor: options.user,
-            action: "repo.fork",
+            action: AuditAction::RepoFork,
             subject: options.name,
             reason: options.reason,
             detail: serde_json::json!({
@@ -296,7 +300,7 @@ impl PendingFork<'_> {
             source: options.source,
             source_version: self.source.version,
             branch: &self.branch,
-            checksum,
+            checksum: writer.checksum,
             replicas: &replicas,
             lfs_oids: &copied.oids,
         };
@@ -335,6 +339,8 @@ impl PendingFork<'_> {
     async fn abandon(&self, error: ForkError) -> Result<Repository, ForkError> {
         let db = &self.creator.database;
         if !forking::abandon(db, self.id).await? {
+            // The timeout may have interrupted the wait that follows the commit.
+            trued_db::route_leases::wait_for_outdated(db, self.id).await;
             return repositories::by_id(db, self.id).await?.ok_or(error);
         }
         if self.details.has_lfs_objects

@@ -1,39 +1,23 @@
-//! Creates a repository on its first push or through the content API. It is placed like any new
-//! repository and becomes visible once a quorum of empty replicas exists. It remains even if the
-//! push fails.
-//!
-//! Concurrent first pushes create a single repository, because a name has only one import plan.
+//! Creates an empty repository for a Git user, on its first push or through the content API. It
+//! remains even if the push fails.
 
+use super::import::ImportError;
 use super::quota::Account;
-use super::{
-    Agreement, Creation, CreationQuota, NoQuorum, PlacementError, WrittenReplica, require_quorum,
-};
+use super::{Creation, NoQuorum, PlacementError, RepositoryCreator, Upload};
 use crate::push::CreationFailure;
-use futures::future::join_all;
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use tokio::time::Instant;
-use trued_db::repositories::{self, Import};
-use trued_db::{Database, DatabaseError, audit, fileservers, fleet_settings, storage_limits};
+use trued_db::DatabaseError;
+use trued_db::access::audit::AuditEvent;
+use trued_db::policy::{fleet_settings, storage_limits};
+use trued_db::topology::fileservers;
 use trued_model::ByteSize;
-use trued_model::fleet::{
-    DiskState, Fileserver, ObjectFormat, RESERVED_NAME_PREFIX, is_repository_name,
-};
+use trued_model::audit::AuditAction;
+use trued_model::fleet::{DiskState, ObjectFormat, RESERVED_NAME_PREFIX, is_repository_name};
 use trued_model::id::FileserverId;
 use trued_model::labels::Labels;
-use trued_model::placement::{NewRepository, Placement};
+use trued_model::placement::NewRepository;
 use trued_model::storage_limit::GrowthRefusal;
-use trued_rpc::AgentClient;
-
-#[derive(Debug)]
-pub struct RepositoryCreator {
-    pub database: Database,
-    pub agents: AgentClient,
-    pub enabled: bool,
-    /// Limits creations per user.
-    pub quota: CreationQuota,
-    pub placement: Arc<dyn Placement>,
-}
 
 /// An empty repository that a client of a router asks for.
 #[derive(Debug, Clone, Copy)]
@@ -174,147 +158,32 @@ impl RepositoryCreator {
         };
 
         let fleet = fileservers::all(db).await?;
-        let mut creation = Creation::new(repository, &*self.placement, &fleet).await?;
+        let creation = Creation::new(repository, &*self.placement, &fleet).await?;
         let chosen = place_first(&creation)?;
 
         // A failure after this point counts too, because it can leave a plan and replicas behind.
         if request.is_charged {
             self.quota.charge(Account::Creations(user), Some(name), Instant::now())?;
         }
-        let Some(mut import) = unless_exists(creation.begin(db, &chosen).await)? else {
-            return Ok(false);
+        let import = match self.begin_import(&creation, &chosen).await {
+            Ok(import) => import,
+            Err(error) => return unless_exists(name, error),
         };
         // An operator's import of an empty repository is equivalent and can be shared.
-        if import.bytes > ByteSize::ZERO || import.object_format != object_format {
+        if import.bytes > ByteSize::ZERO {
             return Err(CreateError::ImportInProgress(name.to_owned()));
         }
 
-        creation.adopt(&import).await?;
-        let replaced =
-            creation.replace_unusable(&import, |server| self.placement.accepts_replicas(server))?;
-        if let Some(fileservers) = replaced {
-            let replanned = repositories::replan_import(db, import.id, &fileservers).await;
-            if unless_exists(replanned)?.is_none() {
-                return Ok(false);
-            }
-            import.fileservers = fileservers;
-        }
-
-        match unless_exists(self.create_with_fallback(&mut creation, &import, &fleet).await)? {
-            Some(created) => self.finish(&creation, &import, &created, request).await,
-            None => Ok(false),
-        }
-    }
-
-    /// Makes the repository visible and audits its creation, unless another request already has.
-    async fn finish(
-        &self,
-        creation: &Creation<'_>,
-        import: &Import,
-        created: &[WrittenReplica],
-        request: CreateRequest<'_>,
-    ) -> Result<bool, CreateError> {
-        let db = &self.database;
-        let name = import.name.as_str();
-        let agreement = match Agreement::find(created, import.replication_factor) {
-            Ok(agreement) => agreement,
-            Err(no_quorum) => {
-                // A concurrent first push may have won and already written to the replicas.
-                let exists = repositories::by_name(db, name).await?.is_some();
-                return if exists { Ok(false) } else { Err(no_quorum.into()) };
-            }
-        };
-
-        let Agreement { checksum, replicas } = agreement;
-        let event = audit::AuditEvent {
-            actor: request.user,
-            action: "repo.create",
+        let event = AuditEvent {
+            actor: user,
+            action: AuditAction::RepoCreate,
             subject: name,
             reason: Some(request.reason),
-            detail: serde_json::json!({
-                "replicas": replicas.len(),
-                "replication_factor": import.replication_factor,
-            }),
+            detail: serde_json::json!({}),
         };
-        let audited = db.with_audit(&event);
-        let finished = repositories::finish_import(&audited, import.id, &checksum, &replicas).await;
-        if unless_exists(finished)?.is_none() {
-            return Ok(false);
-        }
-
-        creation.record_restriction(db, import.id).await;
-        tracing::info!(
-            repository.id = %import.id,
-            name,
-            actor = request.user,
-            "repository {}",
-            request.reason
-        );
-        Ok(true)
-    }
-
-    /// Creates the planned replicas and returns those that succeeded. If they are too few, replaces
-    /// the fileservers that failed: a full disk may show only when it rejects a request, and it
-    /// would reject the next push too.
-    async fn create_with_fallback(
-        &self,
-        creation: &mut Creation<'_>,
-        import: &Import,
-        fleet: &[Fileserver],
-    ) -> trued_db::Result<Vec<WrittenReplica>> {
-        let mut created = self.create_replicas(import, &import.fileservers, fleet).await;
-        if require_quorum(created.len(), import.replication_factor).is_ok() {
-            return Ok(created);
-        }
-
-        let retained: Vec<_> = created.iter().map(|replica| replica.fileserver).collect();
-        creation.exclude(|fileserver| {
-            import.fileservers.contains(&fileserver.id) && !retained.contains(&fileserver.id)
-        });
-        let Ok(mut chosen) = creation.place(retained.clone()) else { return Ok(created) };
-        repositories::replan_import(&self.database, import.id, &chosen).await?;
-        chosen.retain(|id| !retained.contains(id));
-        created.extend(self.create_replicas(import, &chosen, fleet).await);
-        Ok(created)
-    }
-
-    /// Requests an empty replica from each fileserver and returns those that succeeded.
-    async fn create_replicas(
-        &self,
-        import: &Import,
-        targets: &[FileserverId],
-        fleet: &[Fileserver],
-    ) -> Vec<WrittenReplica> {
-        let fileservers = fleet.iter().filter(|fileserver| targets.contains(&fileserver.id));
-        let requests = fileservers.map(|fileserver| self.create_replica(import, fileserver));
-        join_all(requests).await.into_iter().flatten().collect()
-    }
-
-    /// Logs a failure and returns `None`.
-    async fn create_replica(
-        &self,
-        import: &Import,
-        fileserver: &Fileserver,
-    ) -> Option<WrittenReplica> {
-        let agent = fileserver.endpoint();
-        let Import { id, object_format, replication_factor, .. } = *import;
-        let created =
-            self.agents.create(&agent, id, &import.name, object_format, replication_factor).await;
-        match created {
-            Ok(response) => Some(WrittenReplica {
-                fileserver: fileserver.id,
-                checksum: response.checksum,
-                bytes: ByteSize::ZERO,
-            }),
-            Err(error) => {
-                let error = &error as &dyn std::error::Error;
-                tracing::warn!(
-                    error,
-                    fileserver.name = agent.name,
-                    "cannot create an empty replica"
-                );
-                None
-            }
+        match self.complete_import(creation, &import, Upload::empty(), event).await {
+            Ok(_) => Ok(true),
+            Err(error) => unless_exists(name, error),
         }
     }
 }
@@ -330,15 +199,18 @@ pub(super) fn place_first(creation: &Creation<'_>) -> Result<Vec<FileserverId>, 
     })
 }
 
-/// Returns `None` if the repository already exists or its import was finished concurrently.
-fn unless_exists<T>(created: trued_db::Result<T>) -> trued_db::Result<Option<T>> {
-    match created {
-        Ok(created) => Ok(Some(created)),
-        Err(DatabaseError::Rejected(cause)) => {
-            tracing::debug!(reason = cause, "repository was created concurrently");
-            Ok(None)
+/// Returns `false` if the repository exists, and otherwise what a Git user may see of the error.
+fn unless_exists(name: &str, error: ImportError) -> Result<bool, CreateError> {
+    match error {
+        ImportError::Exists => Ok(false),
+        ImportError::OtherFormat(_)
+        | ImportError::Interrupted(_)
+        | ImportError::Database(DatabaseError::Rejected(_)) => {
+            Err(CreateError::ImportInProgress(name.to_owned()))
         }
-        Err(error) => Err(error),
+        ImportError::Placement(error) => Err(error.into()),
+        ImportError::TooFewReplicas(shortfall) => Err(shortfall.no_quorum.into()),
+        ImportError::Database(error) => Err(error.into()),
     }
 }
 

@@ -8,7 +8,7 @@ use std::mem::Discriminant;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use trued_db::routing::ReadReplica;
+use trued_db::serving::routing::ReadReplica;
 use trued_model::debug_rule::ReadKind;
 use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::wire::content::{ObjectName, ObjectQuery};

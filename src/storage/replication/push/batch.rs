@@ -19,10 +19,11 @@ use super::{DATABASE_DOWN_MESSAGE, PushCoordinator, policy};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
-use trued_db::pushes::{
+use trued_db::DatabaseError;
+use trued_db::serving::pushes::{
     self, BlockingPush, OpenOutcome, OpenPush, OpenPushRequest, PushEntry, WriteLock, turn,
 };
-use trued_db::{DatabaseError, repositories};
+use trued_db::storage::repositories;
 use trued_model::branch_rules::RepositoryRules;
 use trued_model::fleet::Repository;
 use trued_model::id::RepositoryId;

@@ -18,7 +18,7 @@ use futures::stream::FuturesUnordered;
 use std::convert::Infallible;
 use std::time::Duration;
 use tokio::time::Instant;
-use trued_db::pushes::{self, OpenPush, PushHandle, ReplicaSizes};
+use trued_db::serving::pushes::{self, OpenPush, PushHandle, ReplicaSizes};
 use trued_model::fleet::{DiskState, quorum};
 use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::push::{Ballot, VoteOutcome, tally};

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until, timeout_at};
-use trued_db::pushes::{self, BlockingPush};
+use trued_db::serving::pushes::{self, BlockingPush};
 use trued_model::id::RepositoryId;
 use trued_model::wire::push::HUNG_DISK_TIMEOUT;
 

@@ -9,7 +9,7 @@ use super::snapshot::PushSnapshot;
 use crate::creation::fork::ForkError;
 use std::collections::BTreeMap;
 use std::time::Duration;
-use trued_db::pushes::PushReplica;
+use trued_db::serving::pushes::PushReplica;
 use trued_model::branch_rules::RepositoryRules;
 use trued_model::checksum::RefTarget;
 use trued_model::client::Client;

@@ -14,7 +14,7 @@ use trued_model::refname::{LooseCost, MAX_REF_NAME_BYTES};
 use trued_model::storage_limit::GrowthRefusal;
 use trued_model::wire::push::{LIMIT_EXCEEDED, RefCommand, repository_full_message};
 
-/// Inodes for each of `push.max_ref_updates`, enough for names like `refs/changes/34/1234/1`.
+/// Inodes for each of `max_ref_updates`, enough for names like `refs/changes/34/1234/1`.
 const INODES_PER_COMMAND: usize = 4;
 
 /// Refuses commands that need too many files and directories.

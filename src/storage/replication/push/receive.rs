@@ -3,24 +3,25 @@
 
 use super::advertise::DATABASE_BEHIND_MESSAGE;
 use super::commands::{self, CommandsError, ParsedRequest, ReceivePackRequest, RequestLimits};
-use super::fanout::{self, FanoutError, ReplicaSink, fan_out};
 use super::limits::{check_inodes, reject_growth};
 use super::outcome::{OUTCOME_OVERLOADED, OUTCOME_REJECTED, Refusal, ref_names, report_of};
+use super::policy::hook_context::HookContext;
 use super::policy::{Findings, Policy, Rejections};
 use super::report::StatusReport;
 use super::snapshot::PushSnapshot;
-use super::task::{HookContext, PushTask};
+use super::task::PushTask;
 use super::upload::{PackChecks, PackUpload};
 use super::{
     DATABASE_DOWN_MESSAGE, PushContext, PushCoordinator, PushError, PushResult, batch, policy,
 };
+use crate::fanout::{self, FanoutError, ReplicaSink, fan_out};
 use bytes::Bytes;
 use futures::StreamExt as _;
 use std::io;
 use std::sync::Arc;
 use tokio::time::Instant;
 use tracing::Instrument as _;
-use trued_db::mirrors;
+use trued_db::storage::mirrors;
 use trued_git::pack::PackHeader;
 use trued_git::pktline::{FLUSH, PacketError, PktLineReader};
 use trued_model::ByteSize;
@@ -312,7 +313,8 @@ async fn start_push(
         }
     };
 
-    let hook_context = coordinator.pre_receive_hook.is_some().then(|| HookContext {
+    let hook_context = coordinator.pre_receive_hook.clone().map(|hook| HookContext {
+        hook,
         repository: snapshot.repository.clone(),
         pusher: client.user.clone(),
     });
@@ -421,7 +423,7 @@ async fn begin_upload(
         return Ok((sinks, upload));
     }
 
-    let busy = " (an agent is stopping, or agent.max_open_pushes is reached)";
+    let busy = " (an agent is stopping, or the limit of open pushes is reached)";
     let cause = if upload.found_busy { busy } else { "" };
     upload.abort(coordinator);
     let reason =

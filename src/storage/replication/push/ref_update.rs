@@ -6,17 +6,18 @@
 
 use super::PushCoordinator;
 use super::commands::{Capabilities, ReceivePackRequest};
-use super::fanout::{FanoutError, ReplicaSink, fan_out};
 use super::receive::{Pusher, check_writable};
 use super::snapshot::PushSnapshot;
 use super::task::PushTask;
 use super::upload::{PackChecks, PackUpload};
+use crate::fanout::{FanoutError, ReplicaSink, fan_out};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use trued_db::{repositories, route_leases};
+use trued_db::route_leases;
+use trued_db::storage::repositories;
 use trued_model::ByteSize;
 use trued_model::checksum::RefTarget;
 use trued_model::client::Client;

@@ -3,9 +3,7 @@
 use std::time::Duration;
 
 use trued_model::hidden_refs::HiddenRefs;
-use trued_model::settings::format::{
-    boolean, count, duration, lease, positive_duration, size, text,
-};
+use trued_model::settings::format::{boolean, duration, lease, positive_duration, size, text};
 use trued_model::settings::value::mask_url;
 use trued_model::settings_section;
 use trued_model::units::ByteSize;
@@ -45,19 +43,10 @@ settings_section! {
         #[format(size())]
         max_inflated_size: ByteSize = ByteSize::gib(50),
 
-        /// Maximum memory of each process of the pre-receive hook; 0 means no limit.
-        #[format(size())]
-        pre_receive_max_memory: ByteSize = ByteSize::gib(2),
-
         /// A push may not grow a repository beyond this size on disk; 0 means no limit. Pushes
         /// without new objects or refs, such as deletions, are always accepted.
         #[format(size())]
         max_repository_size: ByteSize = ByteSize::ZERO,
-
-        /// Maximum ref updates per push. Preparing 50,000 new refs takes a replica 16 s and blocks
-        /// other pushes to the repository.
-        #[format(count(1..=1_000_000))]
-        max_ref_updates: usize = 100_000,
 
         /// How long a push waits for earlier pushes to the same repository before it is rejected.
         /// The time restarts while a slow push ahead of it keeps renewing its lease.
@@ -75,6 +64,13 @@ settings_section! {
         stall_timeout: Duration = Duration::from_secs(10),
     }
     internal {
+        /// Maximum ref updates per push. Preparing 50,000 new refs takes a replica 16 s and blocks
+        /// other pushes to the repository.
+        max_ref_updates: usize = 100_000,
+
+        /// Maximum memory of each process of the pre-receive hook.
+        pre_receive_max_memory: ByteSize = ByteSize::gib(2),
+
         /// Refs that clients can neither see nor update. A router passes in `router.hide_refs`.
         hidden_refs: HiddenRefs = HiddenRefs::default(),
 

@@ -3,11 +3,11 @@
 use super::access::AccessCheck;
 use super::commands::ReceivePackRequest;
 use super::outcome::{CLIENT_GONE_MESSAGE, FinishedPush, Refusal};
-use super::policy::pre_receive::HookResult;
+use super::policy::hook_context::HookContext;
 use super::policy::{Findings, Rejections};
 use super::queue::QueuedPush;
 use super::report::{keepalive, side_band_message};
-use super::upload::{PackUpload, StagedReplicas, UploadError, discard_staged};
+use super::upload::{PackUpload, UploadError, discard_staged};
 use super::{PushCoordinator, waiting};
 use bytes::Bytes;
 use futures::StreamExt as _;
@@ -21,13 +21,10 @@ use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 use trued_db::route_leases;
 use trued_model::ByteSize;
-use trued_model::fleet::Repository;
 use trued_model::id::RepositoryId;
 use trued_runtime::body::ByteStream;
 use trued_runtime::memory::Reservation;
 
-/// Extra lifetime of the hook's grant to read objects, to allow for clock skew.
-const CLOCK_SKEW_ALLOWANCE: Duration = Duration::from_secs(30);
 /// A push is stalled if staging takes this long, plus a second for each MiB of its pack.
 const STALLED_AFTER: Duration = Duration::from_secs(8);
 /// Keepalives and report packets that may wait for a slow client.
@@ -46,46 +43,6 @@ pub(super) struct PushTask {
     pub(super) upload: PackUpload,
     pub(super) pack_size: ByteSize,
     pub(super) started: Instant,
-}
-
-/// The repository and user to pass to the pre-receive hook.
-pub(super) struct HookContext {
-    pub(super) repository: Repository,
-    pub(super) pusher: String,
-}
-
-impl HookContext {
-    /// Runs the hook. If it needs objects, it gets access to those staged on one replica.
-    pub(super) async fn run_hook(
-        &self,
-        coordinator: &PushCoordinator,
-        request: &ReceivePackRequest,
-        staged: &StagedReplicas,
-    ) -> HookResult {
-        let Some(hook) = &coordinator.pre_receive_hook else {
-            return HookResult::Accepted(BTreeMap::new());
-        };
-        let id = self.repository.id;
-        let grant_lifetime = hook.timeout + CLOCK_SKEW_ALLOWANCE;
-        let participant = staged.ready.first().filter(|_| hook.needs_objects);
-        let objects = participant.map(|participant| {
-            coordinator.agents.pushed_objects(
-                &participant.replica.endpoint,
-                participant.scope(id),
-                grant_lifetime,
-            )
-        });
-        let objects = match objects.transpose() {
-            Ok(objects) => objects,
-            Err(error) => {
-                tracing::error!(%error, "cannot create a key for the pre-receive hook");
-                return HookResult::Unavailable(
-                    "cannot run the pre-receive hook: try again".into(),
-                );
-            }
-        };
-        hook.check(&self.repository, &self.pusher, request, objects.as_ref()).await
-    }
 }
 
 impl PushTask {
@@ -188,11 +145,13 @@ impl PushTask {
         }
 
         let hook_context = hook_context.as_ref();
-        match check_objects(&coordinator, hook_context, &request, &staged).await {
-            Ok(hook_rejections) => rejected.extend(hook_rejections),
-            Err(refusal) => {
-                discard_staged(&coordinator, repository, staged.ready);
-                return FinishedPush::refused(&request, refusal);
+        if let Some(context) = hook_context {
+            match context.check_objects(&coordinator.agents, &request, &staged).await {
+                Ok(hook_rejections) => rejected.extend(hook_rejections),
+                Err(refusal) => {
+                    discard_staged(&coordinator, repository, staged.ready);
+                    return FinishedPush::refused(&request, refusal);
+                }
             }
         }
 
@@ -222,23 +181,6 @@ async fn report_stall(
     loop {
         coordinator.metrics.tally.record_failure(repository);
         tokio::time::sleep(Duration::from_secs(1)).await;
-    }
-}
-
-/// Runs the hook if it needs objects. Any other hook has already run. Returns the rejected refs.
-async fn check_objects(
-    coordinator: &PushCoordinator,
-    hook_context: Option<&HookContext>,
-    request: &ReceivePackRequest,
-    staged: &StagedReplicas,
-) -> Result<Rejections, Refusal> {
-    let needs_objects =
-        coordinator.pre_receive_hook.as_ref().is_some_and(|hook| hook.needs_objects);
-    match hook_context {
-        Some(context) if needs_objects => {
-            context.run_hook(coordinator, request, staged).await.into_rejections()
-        }
-        _ => Ok(BTreeMap::new()),
     }
 }
 

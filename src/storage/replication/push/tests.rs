@@ -8,8 +8,9 @@ use futures::StreamExt as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
+use trued_db::Engine;
 use trued_db::scratch::ScratchDatabase;
-use trued_db::{Engine, pushes};
+use trued_db::serving::pushes;
 use trued_model::branch_rules::BranchRule;
 use trued_model::checksum::RefTarget;
 use trued_model::client::Client;
@@ -50,7 +51,8 @@ on_each_engine! {
     }
 
     async fn push_waits_at_barrier_and_includes_caught_up_replica(scratch) {
-        use trued_db::replicas::{ReplicaMeasurement, WriteOutcome, record};
+        use trued_db::storage::guards::WriteOutcome;
+        use trued_db::storage::replicas::{ReplicaMeasurement, record};
         let fleet = fleet(scratch, 3).await;
         let db = fleet.db();
         let row = &fleet.repository;
@@ -125,7 +127,7 @@ on_each_engine! {
             assert!(committed >= 2, "{fault}: {committed}");
             let now = fleet.current_repository().await;
             let ids = &fleet.ids;
-            let all = trued_db::repositories::replicas_of(fleet.db(), &[now.id]).await.unwrap();
+            let all = trued_db::storage::repositories::replicas_of(fleet.db(), &[now.id]).await.unwrap();
             for replica in &all {
                 let at = ids.iter().position(|id| *id == replica.fileserver_id).unwrap();
                 let has = fleet.ref_on_replicas(&name)[at].is_some();
@@ -250,7 +252,7 @@ on_each_engine! {
     }
 
     async fn failed_vote_reports_that_the_database_is_behind(scratch) {
-        use trued_db::inventory::{InventoryDiff, record};
+        use trued_db::storage::inventory::{InventoryDiff, record};
         let fleet = fleet(scratch, 3).await;
         assert_eq!(push(&fleet, &[create("refs/heads/x")]).await[1], "ok refs/heads/x");
         let gone = vec![RefCommand { name: name("refs/heads/x"), old: None, new: None }];
@@ -607,7 +609,7 @@ on_each_engine! {
             }
             heal(&fleet).await;
         }
-        let log = trued_db::pushes::list_history(fleet.db(), fleet.repository.id, i64::MAX, 100)
+        let log = trued_db::testing::push_log(fleet.db(), fleet.repository.id, i64::MAX, 100)
             .await
             .unwrap();
         assert!(log.len() == 20 && log.iter().all(|push| push.state.as_str() == "committed"), "{log:?}");
@@ -623,13 +625,13 @@ fn guard(pattern: &str) -> BranchRule {
 }
 
 async fn protect(fleet: &TestFleet, pattern: &str) {
-    trued_db::branch_rules::set(fleet.db(), &guard(pattern)).await.unwrap();
+    trued_db::policy::branch_rules::set(fleet.db(), &guard(pattern)).await.unwrap();
 }
 
 /// Forbids every push to `main`.
 async fn freeze_main(fleet: &TestFleet) {
     let rule = BranchRule { users: Some(Vec::new()), ..guard("refs/heads/main") };
-    trued_db::branch_rules::set(fleet.db(), &rule).await.unwrap();
+    trued_db::policy::branch_rules::set(fleet.db(), &rule).await.unwrap();
 }
 
 /// Resets every replica to the authoritative refs, as a resync would.

@@ -11,7 +11,7 @@ use crate::fetch::{fetch_request, pack_stream};
 use futures::future::join_all;
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use trued_db::pushes::PushReplica;
+use trued_db::serving::pushes::PushReplica;
 use trued_model::checksum::RefTarget;
 use trued_model::client::Client;
 use trued_model::id::RepositoryId;

@@ -10,10 +10,10 @@
 //! If the client has reached its share on any replica, the whole push waits or is rejected.
 //! Otherwise a client could put replicas out of sync by overloading them.
 
-use super::fanout::{ReplicaSink, replica_sink};
 use super::snapshot::PushSnapshot;
 use super::{PushCoordinator, PushSettings, quorum_advice};
 use crate::failure_detector::RequestOutcome;
+use crate::fanout::{ReplicaSink, replica_sink};
 use bytes::Bytes;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
@@ -27,8 +27,8 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
-use trued_db::inventory;
-use trued_db::pushes::PushReplica;
+use trued_db::serving::pushes::PushReplica;
+use trued_db::storage::inventory;
 use trued_model::ByteSize;
 use trued_model::checksum::Checksum;
 use trued_model::client::Client;

@@ -10,15 +10,15 @@ use super::commands::ReceivePackRequest;
 use super::commit::CommitOutcome;
 use super::deadline::QueueDeadline;
 use super::outcome::Refusal;
+use super::policy::hook_context::HookContext;
 use super::policy::pre_receive::HookResult;
 use super::queue::{self, QueuedPush, SymrefTargets};
-use super::task::HookContext;
 use super::upload::discard_staged;
 use crate::push_recovery::RecoveryOutcome;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
-use trued_db::pushes::{self, BlockingPush, barrier};
+use trued_db::serving::pushes::{self, BlockingPush, barrier};
 use trued_model::Millis;
 use trued_model::goal::GoalEvent;
 use trued_model::id::RepositoryId;
@@ -127,7 +127,7 @@ async fn check_symrefs(
 ) -> Result<(), QueueOutcome> {
     if let Some(hook_context) = hook_context {
         let resolved = resolve_symrefs(&push.request, &targets);
-        match hook_context.run_hook(coordinator, &resolved, &push.staged).await {
+        match hook_context.run_hook(&coordinator.agents, &resolved, &push.staged).await {
             HookResult::Accepted(rejections) => {
                 for (name, target) in &targets {
                     if let Some(reason) = rejections.get(target) {

@@ -10,8 +10,8 @@ use super::{
     is_stale_epoch,
 };
 use futures::future::join_all;
-use trued_db::pushes::{self, Adoption, PushReplica};
-use trued_db::{repositories, route_leases};
+use trued_db::serving::pushes::{self, Adoption, PushReplica};
+use trued_db::storage::repositories;
 use trued_model::checksum::Checksum;
 use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::wire::push::{FenceRequest, FenceResponse};
@@ -96,7 +96,6 @@ pub async fn adopt(
         by: recovery.owner,
     };
     if pushes::adopt(recovery.database, &decision).await? {
-        route_leases::wait_for_outdated(recovery.database, id).await;
         return Ok(AdoptionOutcome::Done { checksum, version, in_sync: in_sync.len() });
     }
     rejected("the repository changed concurrently: check it and try again")

@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use tokio::time::{Instant, timeout_at};
-use trued_db::routing::{ReadReplica, Route};
+use trued_db::serving::routing::{ReadReplica, Route};
 use trued_model::client::Client;
 use trued_model::fleet::quorum;
 use trued_model::wire::read::RefState;

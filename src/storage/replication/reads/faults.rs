@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use trued_db::routing::{ReadReplica, Route};
+use trued_db::serving::routing::{ReadReplica, Route};
 use trued_model::id::FileserverId;
 use trued_model::wire::RpcErrorCode;
 use trued_rpc::CallError;

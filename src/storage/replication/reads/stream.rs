@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt as _;
-use trued_db::routing::ReadReplica;
+use trued_db::serving::routing::ReadReplica;
 use trued_model::id::RepositoryId;
 use trued_model::wire::read::{FailureKind, Frame};
 use trued_rpc::Frames;

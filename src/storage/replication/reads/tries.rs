@@ -7,7 +7,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{FutureExt as _, StreamExt as _};
 use tokio::time::Instant;
-use trued_db::routing::ReadReplica;
+use trued_db::serving::routing::ReadReplica;
 use trued_model::debug_rule::ReadKind;
 use trued_model::id::RepositoryId;
 use trued_model::wire::read::{FailureKind, Frame, GitFailure};

@@ -10,10 +10,10 @@
 
 use super::{Access, AuthDecision, AuthTarget, ClientCredentials, ssh_identity};
 use anyhow::Context as _;
+use hashlink::LruCache;
 use parking_lot::Mutex;
 use reqwest::StatusCode;
 use reqwest::header::{AUTHORIZATION, HeaderValue};
-use std::collections::HashMap;
 use std::time::Duration;
 use tokio::time::Instant;
 use trued_model::client::MAX_USER_CHARS;
@@ -22,8 +22,7 @@ use trued_runtime::http::{TrustedRoots, client_builder};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum number of cached decisions. When full, expired entries are evicted first, then all
-/// entries.
+/// Maximum number of cached decisions. Using one does not postpone its expiry.
 const MAX_CACHE_ENTRIES: usize = 20_000;
 /// Optional response header that names the authorized user.
 const USER_HEADER: &str = "trued-user";
@@ -37,7 +36,7 @@ pub struct ForgeAuthorizer {
     url: reqwest::Url,
     cache_ttl: Duration,
     /// Keyed by a digest of the request, so no secret is stored.
-    cache: Mutex<HashMap<[u8; 32], CachedDecision>>,
+    cache: Mutex<LruCache<[u8; 32], CachedDecision>>,
 }
 
 #[derive(Debug)]
@@ -60,7 +59,7 @@ impl ForgeAuthorizer {
             .connect_timeout(CONNECT_TIMEOUT)
             .build()
             .context("cannot create an HTTP client")?;
-        Ok(Self { http, url, cache_ttl, cache: Mutex::default() })
+        Ok(Self { http, url, cache_ttl, cache: Mutex::new(LruCache::new(MAX_CACHE_ENTRIES)) })
     }
 
     /// Returns the cached decision, or requests a new one.
@@ -128,21 +127,14 @@ impl ForgeAuthorizer {
     }
 
     fn cached(&self, key: &[u8; 32], now: Instant) -> Option<AuthDecision> {
-        let cache = self.cache.lock();
+        let mut cache = self.cache.lock();
         let cached = cache.get(key).filter(|cached| cached.expires_at > now)?;
         Some(cached.decision.clone())
     }
 
     fn cache_decision(&self, key: [u8; 32], decision: &AuthDecision, now: Instant) {
-        let mut cache = self.cache.lock();
-        if cache.len() >= MAX_CACHE_ENTRIES {
-            cache.retain(|_, cached| cached.expires_at > now);
-            if cache.len() >= MAX_CACHE_ENTRIES {
-                cache.clear();
-            }
-        }
         let expires_at = now + self.cache_ttl;
-        cache.insert(key, CachedDecision { decision: decision.clone(), expires_at });
+        self.cache.lock().insert(key, CachedDecision { decision: decision.clone(), expires_at });
     }
 }
 
@@ -206,6 +198,7 @@ mod tests {
     use axum::extract::{Query, State};
     use axum::http::HeaderMap;
     use axum::routing::get;
+    use std::collections::HashMap;
     use std::sync::Arc;
     use std::sync::atomic::{AtomicU32, Ordering};
     use trued_runtime::shutdown::Shutdown;
@@ -246,6 +239,20 @@ mod tests {
         let name = reqwest::header::HeaderValue::from_bytes("zoë".as_bytes()).unwrap();
         let decision = decision_for_status(StatusCode::OK, Some(&name));
         assert_eq!(decision, AuthDecision::Allowed("zoë".into()));
+    }
+
+    #[test]
+    fn decision_in_use_survives_a_flood_but_still_expires() {
+        let ttl = Duration::from_secs(5);
+        let forge = ForgeAuthorizer::new("http://forge/", &TrustedRoots::default(), ttl).unwrap();
+        let key = |number: usize| *blake3::hash(&number.to_le_bytes()).as_bytes();
+        let now = Instant::now();
+        for number in 0..=MAX_CACHE_ENTRIES {
+            forge.cache_decision(key(number), &AuthDecision::Hidden, now);
+            assert!(forge.cached(&key(0), now + ttl / 2).is_some());
+        }
+        assert_eq!(forge.cached(&key(1), now), None);
+        assert_eq!(forge.cached(&key(0), now + ttl), None);
     }
 
     #[tokio::test]

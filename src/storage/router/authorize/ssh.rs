@@ -15,7 +15,7 @@ use std::net::IpAddr;
 use std::ops::Range;
 use std::sync::Arc;
 use trued_git::ssh_key::MIN_RSA_BITS;
-use trued_model::git_token::ANONYMOUS_USER;
+use trued_model::permissions::ANONYMOUS_USER;
 use trued_model::permissions::Permissions;
 use trust::TrustLists;
 

@@ -11,11 +11,13 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
-use trued_db::credentials::ValidCredential;
-use trued_db::{Database, DatabaseError, git_tokens, ssh_keys};
+use trued_db::access::credentials::ValidCredential;
+use trued_db::access::{ssh_keys, tokens};
+use trued_db::{Database, DatabaseError};
+use trued_model::Millis;
 use trued_model::client::Client;
 use trued_model::permissions::{Access, Permissions};
-use trued_model::{Millis, git_token};
+use trued_model::token::TokenKind;
 use trued_runtime::fair_share::FairSemaphore;
 
 /// How long a lookup is reused, and so how long a revoked credential remains usable.
@@ -134,7 +136,7 @@ impl CredentialCache {
         access: Access,
         address: IpAddr,
     ) -> CredentialStatus {
-        let Some(hash) = git_token::hash(secret) else { return CredentialStatus::Invalid };
+        let Some(hash) = TokenKind::Git.hash(secret) else { return CredentialStatus::Invalid };
         self.verify_and_record_use(&CredentialId::Token(hash), access, address).await
     }
 
@@ -156,7 +158,9 @@ impl CredentialCache {
         if usage_outdated && !self.db.backpressure().has_slow_commits {
             let record = async {
                 match id {
-                    CredentialId::Token(hash) => git_tokens::record_use(&self.db, hash).await,
+                    CredentialId::Token(hash) => {
+                        tokens::record_use(&self.db, TokenKind::Git, hash).await
+                    }
                     CredentialId::SshKey(key) => ssh_keys::record_use(&self.db, key).await,
                 }
             };
@@ -278,7 +282,7 @@ impl CredentialCache {
 
     async fn query(&self, id: &CredentialId) -> Result<Option<ValidCredential>, DatabaseError> {
         match id {
-            CredentialId::Token(hash) => git_tokens::authenticate(&self.db, hash).await,
+            CredentialId::Token(hash) => tokens::authenticate_git(&self.db, hash).await,
             CredentialId::SshKey(key) => ssh_keys::authenticate(&self.db, key).await,
         }
     }

@@ -3,7 +3,7 @@
 use std::sync::{Arc, OnceLock};
 
 use tower::ServiceExt as _;
-use trued_db::routing::Route;
+use trued_db::serving::routing::Route;
 use trued_model::client::Client;
 use trued_runtime::fair_share::LimitReached;
 

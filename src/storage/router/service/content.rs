@@ -21,7 +21,7 @@ use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use trued_db::routing::Route;
+use trued_db::serving::routing::Route;
 use trued_model::id::RepositoryId;
 use trued_model::wire::content::{Answer, ContentQuery, Missing};
 use trued_replication::content::{ContentReadError, ContentReply};

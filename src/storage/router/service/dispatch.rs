@@ -72,10 +72,10 @@ impl Dispatcher {
                 self.advertise_push(&context, route.id).await
             }
             (Ok(Some(route)), GitCall::Push(body)) => self.push(context, route.id, body).await,
-            (Ok(None), GitCall::AdvertisePush) if self.creator.enabled => {
+            (Ok(None), GitCall::AdvertisePush) if self.settings.auto_create => {
                 super::push::advertise_first_push(&context)
             }
-            (Ok(None), GitCall::Push(body)) if self.creator.enabled => {
+            (Ok(None), GitCall::Push(body)) if self.settings.auto_create => {
                 Box::pin(self.first_push(&context, body)).await
             }
             (Ok(None), _) => Err(Rejection::refused(GitError::NotFound)),

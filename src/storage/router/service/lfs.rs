@@ -8,9 +8,10 @@ use percent_encoding::utf8_percent_encode;
 use serde_json::{Value, json};
 use std::sync::Arc;
 use std::time::Duration;
+use trued_db::DatabaseError;
 use trued_db::error::format_chain;
-use trued_db::routing::Route;
-use trued_db::{DatabaseError, mirrors};
+use trued_db::serving::routing::Route;
+use trued_db::storage::mirrors;
 use trued_model::Timestamp;
 use trued_model::client::Client;
 use trued_model::id::RepositoryId;
@@ -84,7 +85,7 @@ impl Dispatcher {
             let message = "a token that may write no ref cannot upload LFS objects";
             return Err(GitError::Forbidden(message.to_owned()));
         }
-        if route.is_none() && self.creator.enabled && call.access() == Access::Write {
+        if route.is_none() && self.settings.auto_create && call.access() == Access::Write {
             require_first_upload(lfs, &call)?;
         }
         let route = self.lfs_repository(context, route, call.access()).await?;
@@ -160,7 +161,7 @@ impl Dispatcher {
                     Err(error) => Err(database_error(route.id, &error)),
                 }
             }
-            (None, Access::Write) if self.creator.enabled => {
+            (None, Access::Write) if self.settings.auto_create => {
                 self.create(context).await.map_err(|failure| match failure {
                     CreationFailure::Rejected(reason) => GitError::Forbidden(reason),
                     CreationFailure::Unavailable(reason) => GitError::Unavailable(reason),

@@ -7,7 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tower::ServiceExt as _;
-use trued_db::{Database, backpressure};
+use trued_db::Database;
+use trued_db::engine::backpressure;
 use trued_model::client::Client;
 use trued_runtime::fair_share::{self, FairPermit, FairSemaphore, LimitReached};
 use trued_runtime::memory::{MemoryBudget, hold};

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use trued_db::routing::Route;
+use trued_db::serving::routing::Route;
 use trued_model::id::RepositoryId;
 use trued_replication::creation::RepositoryCreator;
 use trued_replication::push::{

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use futures::{StreamExt as _, stream};
 use tokio::time::Instant;
-use trued_db::routing::Route;
+use trued_db::serving::routing::Route;
 use trued_git::pktline;
 use trued_model::id::RepositoryId;
 use trued_model::wire::read::{FailureKind, ReadService};

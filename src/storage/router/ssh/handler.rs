@@ -17,7 +17,7 @@ use std::fmt::Write as _;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tokio_util::task::AbortOnDropHandle;
-use trued_model::git_token::ANONYMOUS_USER;
+use trued_model::permissions::ANONYMOUS_USER;
 use trued_runtime::memory::{MemoryError, Reservation};
 use trued_runtime::telemetry::LogLimit;
 

@@ -16,8 +16,8 @@ use std::net::SocketAddr;
 use std::path::Path;
 use tokio::sync::{mpsc, oneshot};
 use trued_db::Database;
+use trued_db::access::ssh_keys::{self, NewSshKey};
 use trued_db::scratch::ScratchDatabase;
-use trued_db::ssh_keys::{self, NewSshKey};
 use trued_model::permissions::Permissions;
 
 const ANN: u8 = 1;

@@ -26,7 +26,7 @@ async fn only_real_pushes_within_the_quota_reach_creation() {
     .await;
     let db = fixture.scratch.database();
     let factors = trued_model::revision::ReplicationPolicy { default: 1, minimum: 1 };
-    trued_db::fleet_settings::set_factors(db, factors).await.unwrap();
+    trued_db::policy::fleet_settings::set_factors(db, factors).await.unwrap();
     let free_space = "UPDATE fileservers SET capacity = 1000000000, disk_free = 1000000000";
     trued_db::testing::query(db, free_space).execute().await.unwrap();
     let create = commands("0", "a", "refs/heads/main");

@@ -4,9 +4,11 @@ use super::*;
 use crate::lfs::{LfsToken, TOKEN_HEADER};
 use reqwest::{Method, RequestBuilder};
 use serde_json::{Value, json};
-use trued_db::credentials::{self, TokenKind};
-use trued_db::mirrors::{self, MirrorSettings};
+use trued_db::access::tokens;
+use trued_db::storage::mirrors::{self, MirrorSettings};
 use trued_model::lfs::LfsState;
+use trued_model::mirror::RefPatterns;
+use trued_model::token::TokenKind;
 use trued_object_store::lfs::{LfsObject, LfsStore};
 use trued_object_store::{Digest, Store, StoreUrl};
 use trued_runtime::clock::{self, DatabaseClock};
@@ -126,7 +128,8 @@ impl LfsFixture {
 
     async fn state(&self) -> LfsState {
         let oids = vec![object(CONTENT).oid.to_string()];
-        trued_db::lfs::find(self.router.scratch.database(), IT, oids).await.unwrap()[0].state
+        trued_db::storage::lfs::find(self.router.scratch.database(), IT, oids).await.unwrap()[0]
+            .state
     }
 }
 
@@ -245,7 +248,7 @@ async fn a_purged_object_is_neither_served_nor_accepted() {
     };
     lfs.push_content().await;
     let db = lfs.router.scratch.database();
-    trued_db::lfs::purge(db, IT, &[secret.oid.to_string()]).await.unwrap();
+    trued_db::storage::lfs::purge(db, IT, &[secret.oid.to_string()]).await.unwrap();
     assert_refused().await;
 
     // The store remembers a purge that the database has forgotten.
@@ -297,8 +300,12 @@ async fn authorizes_like_git_and_separates_repositories() {
     assert_eq!(send(follow(&renamed, "download")).await, (200, CONTENT.into()));
 
     let url = "https://upstream.example/it";
-    let mirror =
-        MirrorSettings { url, refs: "refs/*", interval: Duration::from_mins(1), credentials: None };
+    let mirror = MirrorSettings {
+        url,
+        refs: &RefPatterns::new(&["refs/*"]),
+        interval: Duration::from_mins(1),
+        credentials: None,
+    };
     mirrors::set(db, IT, mirror).await.unwrap();
     for request in [
         lfs.batch("team/new", writer, "upload", stored),
@@ -376,7 +383,7 @@ async fn token_ends_with_the_git_token_that_obtained_it() {
     lfs.store_content().await;
     let download = entry(lfs.batch("team/it", &lfs.reader, "download", object(CONTENT))).await;
     assert_eq!(send(follow(&download, "download")).await.0, 200);
-    credentials::revoke(lfs.router.scratch.database(), TokenKind::Git, "t2").await.unwrap();
+    tokens::revoke(lfs.router.scratch.database(), TokenKind::Git, "t2").await.unwrap();
     let refused = async {
         while send(follow(&download, "download")).await.0 != 401 {
             tokio::time::sleep(Duration::from_millis(250)).await;

@@ -1,7 +1,6 @@
 //! Tests the routing map with two routers and a real Redis server.
 
-use super::push_fleet::push;
-use super::push_fleet::{TestFleet, fleet};
+use super::push_fleet::{TestFleet, fleet, push};
 use crate::authorize::tokens::tests::{ADDRESS, new_cache};
 use crate::authorize::tokens::{CredentialId, CredentialStatus};
 use crate::leased_cache::LeaseStore;
@@ -11,12 +10,13 @@ use futures::future::join_all;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
-use trued_db::inventory::{self, InventoryDiff};
-use trued_db::routing::Route;
+use trued_db::access::ssh_keys::{self, NewSshKey};
 use trued_db::scratch::ScratchDatabase;
-use trued_db::ssh_keys::{self, NewSshKey};
+use trued_db::serving::routing::Route;
+use trued_db::storage::inventory::{self, InventoryDiff};
+use trued_db::storage::repositories;
 use trued_db::testing::OpenTransaction;
-use trued_db::{Database, repositories, route_leases};
+use trued_db::{Database, route_leases};
 use trued_model::ByteSize;
 use trued_model::checksum::Checksum;
 use trued_model::client::Client;
@@ -48,7 +48,7 @@ impl Redis {
 
     fn client(&self) -> RedisCache {
         let url = self.0.url();
-        let settings = RedisSettings { url, max_notifications: 1, ..RedisSettings::default() };
+        let settings = RedisSettings { url, ..RedisSettings::default() };
         let roots = trued_runtime::http::TrustedRoots::default();
         let transport = RedisTransport::new(&settings, &roots, "f", Arc::new(Rng::new(1)));
         RedisCache::new(transport.unwrap(), "f")
@@ -157,12 +157,12 @@ async fn is_outdated(db: &Database, id: RepositoryId) -> bool {
     !route_leases::outdated_for(db, id).await.unwrap().is_zero()
 }
 
-/// Leases a name, and extends all leases so that the test does not depend on time.
+/// Leases a name, and extends the leases so that the test does not depend on time.
 async fn lease(fleet: &TestFleet, name: &str) {
     let leased = route_leases::record(fleet.db(), name, target(name).bare_name()).await;
     assert_eq!(leased.unwrap().len(), 3);
-    let extend = "UPDATE route_leases SET expires_at = expires_at + 3600000";
-    OpenTransaction::begin(fleet.db(), extend).await.commit().await;
+    let extend = "UPDATE route_leases SET expires_at = expires_at + 3600000 WHERE name = $1";
+    trued_db::testing::query(fleet.db(), extend).bind(name).execute().await.unwrap();
 }
 
 on_each_engine! {
@@ -203,6 +203,33 @@ on_each_engine! {
         assert!(route_leases::record(db, "a/b", "a/b").await.unwrap().is_empty());
     }
 
+    async fn change_of_a_name_returns_only_after_its_leases_have_expired(scratch) {
+        let fleet = fleet(scratch, 3).await;
+        let db = fleet.db();
+        let check = async |change: &str| {
+            let id = add_repository(&fleet, change).await;
+            let leased_name = format!("{change}.git");
+            assert_eq!(route_leases::record(db, &leased_name, change).await.unwrap().len(), 3);
+            match change {
+                "rename" => repositories::rename(db, id, "new").await.unwrap(),
+                "remove" => drop(repositories::remove(db, id).await.unwrap()),
+                "undelete" => {
+                    let other = fleet.repository.id;
+                    repositories::remove(db, other).await.unwrap();
+                    repositories::undelete(db, other, &leased_name).await.unwrap();
+                }
+                _ => drop(add_repository(&fleet, &leased_name).await),
+            }
+            let valid = r"
+                SELECT count(*)
+                  FROM route_leases, clock
+                 WHERE name = $1 AND expires_at > now";
+            let valid = trued_db::testing::query(db, valid).bind(&leased_name).scalar::<i64>();
+            assert_eq!(valid.await.unwrap(), 0, "{change}");
+        };
+        tokio::join!(check("rename"), check("remove"), check("undelete"), check("create"));
+    }
+
     async fn leases_are_outdated_only_by_changes_to_their_route(scratch) {
         let fleet = fleet(scratch, 3).await;
         let db = fleet.db();
@@ -214,7 +241,7 @@ on_each_engine! {
         assert_eq!(push(&fleet, &[create("refs/heads/x")]).await[1], "ok refs/heads/x");
         assert_eq!(is_outdated(db, id).await, fleet.in_sync().await.contains(&false));
 
-        for (name, leased_name) in [("c", "c"), ("d", "d.git")] {
+        let rename = async |name: &str, leased_name: &str| {
             let renamed = add_repository(&fleet, name).await;
             lease(&fleet, leased_name).await;
             assert!(!is_outdated(db, renamed).await);
@@ -222,16 +249,21 @@ on_each_engine! {
             assert!(is_outdated(db, renamed).await);
             let successor = add_repository(&fleet, name).await;
             assert!(is_outdated(db, successor).await, "{leased_name} leads to the old repository");
-        }
-
-        let removed = add_repository(&fleet, "e").await;
-        lease(&fleet, "e").await;
-        repositories::remove(db, removed).await.unwrap();
-        assert!(is_outdated(db, removed).await);
-
-        add_repository(&fleet, "f").await;
-        lease(&fleet, "f.git").await;
-        let exact_match = add_repository(&fleet, "f.git").await;
+        };
+        let remove = async {
+            let removed = add_repository(&fleet, "e").await;
+            lease(&fleet, "e").await;
+            repositories::remove(db, removed).await.unwrap();
+            assert!(is_outdated(db, removed).await);
+        };
+        let shadow = async {
+            add_repository(&fleet, "f").await;
+            lease(&fleet, "f.git").await;
+            add_repository(&fleet, "f.git").await
+        };
+        // Concurrently, because each change waits for the longest possible lease.
+        let (exact_match, ..) =
+            tokio::join!(shadow, remove, rename("c", "c"), rename("d", "d.git"));
         assert!(is_outdated(db, exact_match).await, "f.git no longer means f");
         route_leases::expire(db).await.unwrap();
         assert!(!is_outdated(db, exact_match).await, "the expiry is implausible");

@@ -2,8 +2,8 @@
 
 use super::failures::patient_router;
 use super::*;
-use trued_db::labels::{self, LabelOwner, LabelUpdate};
-use trued_db::secrets::{self, Secret};
+use trued_db::access::secrets::{self, Secret};
+use trued_db::topology::labels::{self, LabelOwner, LabelUpdate};
 use trued_model::Timestamp;
 use trued_model::labels::LabelChange;
 use trued_model::route_override::RouteOverride;
@@ -70,7 +70,8 @@ async fn a_valid_override_pins_a_read_and_any_other_is_refused() {
     let fixture = patient_router(&[AgentBehaviour::Serve; 2]).await;
     let db = fixture.scratch.database();
     let key = secrets::ensure(db, Secret::RouteOverride, [1; 32]).await.unwrap();
-    let repository = trued_db::routing::by_name(db, "team/it", "").await.unwrap().unwrap().id;
+    let repository =
+        trued_db::serving::routing::by_name(db, "team/it", "").await.unwrap().unwrap().id;
     let valid = RouteOverride { repository, fileserver: "fs-1".into(), expires_at: Timestamp::MAX };
     let read = async |token: String| {
         let request = trued_testkit::http::http_client().get(format!("{}{REFS}", fixture.url));

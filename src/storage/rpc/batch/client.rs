@@ -7,13 +7,14 @@
 //! A batch is disconnected once all of its callers have left. Until then, the agent keeps running
 //! an abandoned member, as it would if the network had lost a disconnect.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
 use futures::future::join_all;
+use hashlink::LruCache;
 use parking_lot::Mutex;
 use reqwest::{Client, Request, RequestBuilder, Response, StatusCode};
 use tokio::sync::mpsc;
@@ -39,9 +40,9 @@ const DRAIN_TIMEOUT: Duration = Duration::from_millis(200);
 const MAX_QUEUES: usize = 4_096;
 
 /// The batches of one TLS identity to all agents.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct Batches {
-    queues: Mutex<HashMap<Destination, Arc<Queue>>>,
+    queues: Mutex<LruCache<Destination, Arc<Queue>>>,
 }
 
 /// Includes the keys, so that a request is sent only on a connection that its caller would accept.
@@ -72,6 +73,12 @@ struct Caller {
     parts: mpsc::UnboundedSender<io::Result<Part>>,
     /// Bytes of the body so far.
     received: usize,
+}
+
+impl Default for Batches {
+    fn default() -> Self {
+        Self { queues: Mutex::new(LruCache::new(MAX_QUEUES)) }
+    }
 }
 
 impl Batches {
@@ -110,9 +117,6 @@ impl Batches {
 
     fn queue(&self, agent: &Endpoint) -> Arc<Queue> {
         let mut queues = self.queues.lock();
-        if queues.len() >= MAX_QUEUES {
-            queues.clear();
-        }
         let destination = Destination { url: agent.url.clone(), keys: agent.keys.clone() };
         let queue = queues.entry(destination).or_insert_with(|| {
             Arc::new(Queue { batcher: Batcher::new(MAX_MEMBERS), open: Arc::default() })

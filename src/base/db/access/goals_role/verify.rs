@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use sqlx::postgres::PgConnectOptions;
 use sqlx::{ConnectOptions as _, Connection as _, PgConnection};
+use trued_model::published;
 
 use crate::engine::postgres::is_auth_failure;
 
@@ -13,9 +14,13 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// SQLSTATE `insufficient_privilege`.
 const INSUFFICIENT_PRIVILEGE: &str = "42501";
+/// SQLSTATE `feature_not_supported`, from a server that offers a probed feature to no role.
+const FEATURE_NOT_SUPPORTED: &str = "0A000";
+/// The errors that prove a probe to be forbidden. After any other, the privilege is unknown.
+const REFUSALS: [&str; 2] = [INSUFFICIENT_PRIVILEGE, FEATURE_NOT_SUPPORTED];
 
 /// Pairs of a privilege description and a statement that succeeds only with that privilege.
-const PROBES: [(&str, &str); 14] = [
+const PROBES: [(&str, &str); 13] = [
     (
         "disable its own read-only mode and timeouts (set_config)",
         r"/* goals_role::try_settings, postgres */
@@ -49,7 +54,9 @@ const PROBES: [(&str, &str); 14] = [
     ),
     (
         "run text as SQL (query_to_xml)",
-        "/* goals_role::try_xml, postgres */ SELECT query_to_xml('SELECT 1', TRUE, TRUE, '')",
+        // Without the cast, sqlx looks up the type `xml`, which discards the unnamed statement.
+        r"/* goals_role::try_xml, postgres */
+          SELECT query_to_xml('SELECT 1', TRUE, TRUE, '')::text",
     ),
     ("sleep", "/* goals_role::try_sleep, postgres */ SELECT pg_sleep(0)"),
     (
@@ -64,23 +71,19 @@ const PROBES: [(&str, &str); 14] = [
             FROM fleet, components, goals_role
            LIMIT 1",
     ),
-    // Divides by the number of tables with excess privileges, so it succeeds only if there is one.
-    (
-        "read more than the published tables, or write to them",
-        r"/* goals_role::try_unpublished, postgres */
-          SELECT 1 / (
-                   SELECT count(*)
-                     FROM pg_class c
-                    WHERE c.relkind IN ('r', 'v', 'm', 'p', 'f')
-                      AND c.relnamespace = current_schema()::regnamespace
-                      AND (has_table_privilege(
-                             c.oid, 'INSERT, UPDATE, DELETE, TRUNCATE, REFERENCES, TRIGGER')
-                           OR c.relname IN ('fleet', 'components', 'goals_role', 'sessions',
-                                            'tokens', 'git_tokens', 'join_tokens', 'ssh_keys',
-                                            'mirror_credentials', 'secrets', '_sqlx_migrations')
-                              AND has_any_column_privilege(c.oid, 'SELECT')))",
-    ),
 ];
+
+/// Checks reads only for our private tables, `$1`. The schema may also contain relations that every
+/// role can read, such as the views of an extension.
+const EXCEEDS_GRANTS: &str = r"/* goals_role::exceeds_grants, postgres */
+    SELECT EXISTS (
+             SELECT 1
+               FROM pg_class c
+              WHERE c.relkind IN ('r', 'v', 'm', 'p', 'f')
+                AND c.relnamespace = current_schema()::regnamespace
+                AND (has_table_privilege(
+                       c.oid, 'INSERT, UPDATE, DELETE, TRUNCATE, REFERENCES, TRIGGER')
+                     OR (c.relname = ANY($1) AND has_any_column_privilege(c.oid, 'SELECT'))))";
 
 const IS_PRIVILEGED: &str = r"/* goals_role::is_privileged, postgres */
     SELECT rolsuper
@@ -111,11 +114,7 @@ pub async fn can_log_in(options: &PgConnectOptions) -> Result<bool, sqlx::Error>
         Ok(()) => Ok(true),
         Err(error) if is_auth_failure(&error) => Ok(false),
         // The role lacks `CONNECT` on this database.
-        Err(sqlx::Error::Database(error))
-            if error.code().as_deref() == Some(INSUFFICIENT_PRIVILEGE) =>
-        {
-            Ok(false)
-        }
+        Err(error) if has_sqlstate(&error, &[INSUFFICIENT_PRIVILEGE]) => Ok(false),
         Err(error) => Err(error),
     }
 }
@@ -131,11 +130,70 @@ async fn run_probes(connection: &mut PgConnection) -> Result<Vec<String>, sqlx::
     for (description, sql) in PROBES {
         // Override the role's read-only default, so that only a missing privilege stops a probe.
         sqlx::query("BEGIN READ WRITE").execute(&mut *connection).await?;
-        let allowed = sqlx::query(sql).persistent(false).execute(&mut *connection).await.is_ok();
-        sqlx::query("ROLLBACK").execute(&mut *connection).await?;
-        if allowed {
-            extra_privileges.push(description.to_owned());
+        match sqlx::query(sql).persistent(false).execute(&mut *connection).await {
+            Ok(_) => extra_privileges.push(description.to_owned()),
+            Err(error) if has_sqlstate(&error, &REFUSALS) => {}
+            Err(error) => return Err(error),
         }
+        sqlx::query("ROLLBACK").execute(&mut *connection).await?;
+    }
+
+    let exceeds_grants: bool = sqlx::query_scalar(EXCEEDS_GRANTS)
+        .bind(published::PRIVATE.as_slice())
+        .fetch_one(connection)
+        .await?;
+    if exceeds_grants {
+        extra_privileges.push("read more than the published tables, or write to them".to_owned());
     }
     Ok(extra_privileges)
+}
+
+fn has_sqlstate(error: &sqlx::Error, expected: &[&str]) -> bool {
+    let code = error.as_database_error().and_then(sqlx::error::DatabaseError::code);
+    code.is_some_and(|code| expected.contains(&&*code))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::access::goals_role::{credentials, ensure};
+    use crate::scratch::ScratchDatabase;
+    use crate::testing::postgres_server;
+
+    /// Probes the goals role of a new database after `change`. Returns `None` without PostgreSQL.
+    async fn probe_after(change: &'static str) -> Option<Result<Vec<String>, sqlx::Error>> {
+        let scratch = ScratchDatabase::postgres(&postgres_server()?).await.unwrap();
+        ensure(scratch.database(), &[9; 32], None).await.unwrap();
+        let login = credentials(scratch.database()).await.unwrap().unwrap();
+        let main: PgConnectOptions = scratch.url().parse().unwrap();
+        sqlx::raw_sql(change).execute(&mut main.connect().await.unwrap()).await.unwrap();
+        let role = main.username(&login.role).password(&login.password.unwrap());
+        Some(extra_privileges(&role).await)
+    }
+
+    #[tokio::test]
+    async fn reports_a_readable_private_table() {
+        let Some(found) = probe_after("GRANT SELECT ON revisions TO PUBLIC").await else { return };
+        assert_eq!(found.unwrap(), ["read more than the published tables, or write to them"]);
+    }
+
+    #[tokio::test]
+    async fn ignores_readable_relations_of_other_software() {
+        let change = r"
+            CREATE TABLE their_table (i BIGINT);
+            CREATE VIEW their_view AS TABLE their_table;
+            GRANT SELECT ON their_table, their_view TO PUBLIC";
+        let Some(found) = probe_after(change).await else { return };
+        assert_eq!(found.unwrap(), Vec::<String>::new());
+    }
+
+    #[tokio::test]
+    async fn unexpected_error_is_not_a_refusal() {
+        let change = r"
+            GRANT CREATE ON SCHEMA public TO PUBLIC;
+            CREATE TABLE trued_goals_try_too (i BIGINT)";
+        let Some(found) = probe_after(change).await else { return };
+        let duplicate_table = "42P07";
+        assert!(has_sqlstate(&found.unwrap_err(), &[duplicate_table]));
+    }
 }

@@ -12,8 +12,8 @@ use trued_model::published::{self, PRIVATE};
 
 use super::map_migrate_error;
 use crate::engine::postgres::PostgresBackend;
-use crate::goals_role::execute_statements;
-use crate::{DatabaseError, Result, SqlContext as _};
+use crate::error::SqlContext as _;
+use crate::{DatabaseError, Result};
 
 /// Attempt limit and delay between attempts. Including lock waits, they total about five minutes,
 /// longer than any goal may run.
@@ -72,18 +72,17 @@ const FIX_OWNERSHIP: &str = r"/* schema::fix_ownership, postgres */
         JOIN fleet f ON f.relnamespace = c.relnamespace
        WHERE c.relkind IN ('r', 'v') AND c.relname = ANY($1)
     )
-    SELECT TRUE, format('ALTER TABLE %s OWNER TO %I', o.oid::regclass, f.owner)
+    SELECT format('ALTER TABLE %s OWNER TO %I', o.oid::regclass, f.owner)
       FROM ours o
       JOIN fleet f ON f.relowner <> o.relowner
      UNION
-    SELECT TRUE, format('ALTER FUNCTION %s OWNER TO %I', p.oid::regprocedure, f.owner)
+    SELECT format('ALTER FUNCTION %s OWNER TO %I', p.oid::regprocedure, f.owner)
       FROM ours o
       JOIN pg_trigger t ON t.tgrelid = o.oid AND NOT t.tgisinternal
       JOIN pg_proc p ON p.oid = t.tgfoid
       JOIN fleet f ON f.relowner <> p.proowner
      UNION
-    SELECT TRUE,
-           format('GRANT CREATE, USAGE ON SCHEMA %s TO %I', relnamespace::regnamespace, owner)
+    SELECT format('GRANT CREATE, USAGE ON SCHEMA %s TO %I', relnamespace::regnamespace, owner)
       FROM fleet
      WHERE NOT has_schema_privilege(relowner, relnamespace, 'CREATE')";
 
@@ -194,12 +193,14 @@ async fn try_migrate(
 async fn fix_ownership(connection: &mut PgConnection) -> Result<()> {
     let relations: Vec<String> = published::names().chain(PRIVATE).map(str::to_owned).collect();
     let mut tx = connection.begin().await.sql_context(CONTEXT)?;
-    let statements: Vec<(bool, String)> = sqlx::query_as(FIX_OWNERSHIP)
+    let statements: Vec<String> = sqlx::query_scalar(FIX_OWNERSHIP)
         .bind(relations)
         .fetch_all(&mut *tx)
         .await
         .sql_context(CONTEXT)?;
-    execute_statements(&mut tx, statements).await.sql_context(CONTEXT)?;
+    for statement in statements {
+        execute_raw(&mut tx, statement).await?;
+    }
     tx.commit().await.sql_context(CONTEXT)
 }
 

@@ -16,10 +16,10 @@ use trued_model::id::AttemptId;
 use trued_model::{ByteSize, MAX_LEASE_DURATION, Millis, Timestamp};
 
 use super::write_lock;
-use crate::engine::batches::{BatchedWrite, Locking, Outcomes};
+use crate::engine::batches::{self, BatchedWrite, Locking, Outcomes};
 use crate::engine::transaction::{Tx, retry_conflicts};
 use crate::engine::values::{Ids, Strings};
-use crate::{Database, DatabaseError, Engine, Result, SqlContext};
+use crate::{Database, DatabaseError, Engine, Result};
 
 /// Delay for a finding whose optional attempt was preempted or whose repository no longer exists.
 /// Long enough for the cause to pass or for an evaluation to close the finding.
@@ -148,7 +148,7 @@ pub async fn finish(
     if outcome == AttemptState::Succeeded {
         let message = report.message.clone();
         let succeeded = SucceededAttempt { id, epoch, message, bytes: report.bytes };
-        return db.batches().succeed.submit(db, succeeded).await;
+        return batches::write(db, succeeded).await;
     }
     retry_conflicts(|| try_finish(db, id, epoch, outcome, report, backoff)).await
 }
@@ -162,27 +162,16 @@ async fn try_finish(
     backoff: Duration,
 ) -> Result<bool> {
     let mut tx = Tx::begin(db).await?;
-    let sql = tx.engine().sql(
-        r"/* attempts::lock_running, sqlite */
-          SELECT a.started_at, (SELECT f.waited_ms FROM findings f WHERE f.id = a.finding_id)
-            FROM attempts a
-           WHERE a.id = $1 AND a.epoch = $2 AND a.state = 'running'",
-        r"/* attempts::lock_running, postgres */
-          SELECT a.started_at, (SELECT f.waited_ms FROM findings f WHERE f.id = a.finding_id)
-            FROM attempts a
-           WHERE a.id = $1 AND a.epoch = $2 AND a.state = 'running'
-             FOR UPDATE OF a",
-    );
-    let found: Option<(Option<Timestamp>, Option<Millis>)> = tx
-        .query(sql)
-        .bind(id)
-        .bind(epoch)
-        .fetch_optional()
-        .await
-        .sql_context("finishing an attempt")?;
+    let sql = r"/* attempts::lock_running */
+        SELECT a.started_at, (SELECT f.waited_ms FROM findings f WHERE f.id = a.finding_id)
+          FROM attempts a
+         WHERE a.id = $1 AND a.epoch = $2 AND a.state = 'running'
+          {FOR UPDATE OF a}";
+    let found: Option<(Option<Timestamp>, Option<Millis>)> =
+        tx.query(sql).bind(id).bind(epoch).fetch_optional().await?;
     let Some((started_at, waited_ms)) = found else { return Ok(false) };
 
-    let now = now(&mut tx).await?;
+    let now = tx.now().await?;
     let transition = if outcome == AttemptState::Cancelled {
         let retry_at = now + backoff;
         let added = retry_at.since(started_at.unwrap_or(now)).min(MAX_WAIT_PER_ATTEMPT);
@@ -197,18 +186,6 @@ async fn try_finish(
     archive(&mut tx, &Ids::of(&[id]), &ending, now).await?;
     tx.commit().await?;
     Ok(true)
-}
-
-/// Returns the current time by the database clock.
-pub(super) async fn now(tx: &mut Tx) -> Result<Timestamp> {
-    tx.query(
-        r"/* attempts::now */
-          SELECT now
-            FROM clock",
-    )
-    .scalar()
-    .await
-    .sql_context("reading the database clock")
 }
 
 /// Moves attempts to history and updates their findings. The transaction must have locked the
@@ -237,7 +214,6 @@ async fn archive_reports(
     transition: &FindingTransition,
     now: Timestamp,
 ) -> Result<()> {
-    let context = "finishing attempts";
     let ids = &reports.ids;
     if ids.0.is_empty() {
         return Ok(());
@@ -247,29 +223,20 @@ async fn archive_reports(
     update_findings(tx, ids, transition, now).await?;
     write_lock::release(tx, ids).await?;
 
-    let sql = tx.engine().sql(
-        r"/* attempts::insert_history, sqlite */
-          INSERT INTO attempt_history
-                 (id, finding_id, goal, subject, repository_id, repair, step, number, outcome,
-                  plan, source_id, destination_id, bytes, epoch, worker, queued_at, started_at,
-                  finished_at, message)
-          SELECT a.id, finding_id, goal, subject, repository_id, repair, step, number, $2, plan,
-                 source_id, destination_id, $3 ->> t.key, epoch, worker, queued_at, started_at,
-                 $4, $5 ->> t.key
-            FROM json_each($1) AS t
-           CROSS JOIN attempts a
-           WHERE a.id = t.value",
-        r"/* attempts::insert_history, postgres */
-          INSERT INTO attempt_history
-                 (id, finding_id, goal, subject, repository_id, repair, step, number, outcome,
-                  plan, source_id, destination_id, bytes, epoch, worker, queued_at, started_at,
-                  finished_at, message)
-          SELECT id, finding_id, goal, subject, repository_id, repair, step, number, $2, plan,
-                 source_id, destination_id, ($3::BIGINT[])[array_position($1::BIGINT[], id)],
-                 epoch, worker, queued_at, started_at, $4, ($5::TEXT[])[array_position($1, id)]
-            FROM attempts
-           WHERE id = ANY($1)",
-    );
+    let sql = r"/* attempts::insert_history */
+        INSERT INTO attempt_history
+               (id, finding_id, goal, subject, repository_id, repair, step, number, outcome,
+                plan, source_id, destination_id, bytes, epoch, worker, queued_at, started_at,
+                finished_at, message)
+        SELECT a.id, finding_id, goal, subject, repository_id, repair, step, number, $2, plan,
+               source_id, destination_id,
+               {sqlite: $3 ->> t.key}
+               {postgres: ($3::BIGINT[])[array_position($1::BIGINT[], id)]},
+               epoch, worker, queued_at, started_at, $4,
+               {sqlite: $5 ->> t.key}
+               {postgres: ($5::TEXT[])[array_position($1, id)]}
+          FROM {sqlite: json_each($1) AS t CROSS JOIN} attempts a
+         WHERE a.id = {sqlite: t.value} {postgres: ANY($1)}";
     tx.query(sql)
         .bind(ids)
         .bind(outcome)
@@ -277,18 +244,12 @@ async fn archive_reports(
         .bind(now)
         .bind(&reports.messages)
         .execute()
-        .await
-        .sql_context(context)?;
+        .await?;
 
-    let sql = tx.engine().sql(
-        r"/* attempts::delete_finished, sqlite */
-          DELETE FROM attempts
-           WHERE id IN (SELECT value FROM json_each($1))",
-        r"/* attempts::delete_finished, postgres */
-          DELETE FROM attempts
-           WHERE id = ANY($1)",
-    );
-    tx.query(sql).bind(ids).execute().await.sql_context(context)?;
+    let sql = r"/* attempts::delete_finished */
+        DELETE FROM attempts
+         WHERE id {IN $1}";
+    tx.query(sql).bind(ids).execute().await?;
     Ok(())
 }
 
@@ -300,30 +261,16 @@ async fn update_findings(
 ) -> Result<()> {
     // If the goal has since become report-only, the finding has no repair and must not become
     // ready.
-    let sql = tx.engine().sql(
-        r"/* attempts::update_findings, sqlite */
-          UPDATE findings
-             SET state = CASE WHEN repair IS NULL THEN 'waiting' ELSE $2 END,
-                 deferral = $3,
-                 next_at = $4,
-                 tries = tries + $5,
-                 repaired_at = CASE WHEN $6 THEN $7 ELSE repaired_at END,
-                 waited_ms = COALESCE($8, waited_ms)
-           WHERE state = 'running'
-             AND id IN (SELECT finding_id
-                          FROM attempts
-                         WHERE id IN (SELECT value FROM json_each($1)))",
-        r"/* attempts::update_findings, postgres */
-          UPDATE findings
-             SET state = CASE WHEN repair IS NULL THEN 'waiting' ELSE $2 END,
-                 deferral = $3,
-                 next_at = $4,
-                 tries = tries + $5,
-                 repaired_at = CASE WHEN $6 THEN $7 ELSE repaired_at END,
-                 waited_ms = COALESCE($8, waited_ms)
-           WHERE state = 'running'
-             AND id = ANY (ARRAY(SELECT finding_id FROM attempts WHERE id = ANY($1)))",
-    );
+    let sql = r"/* attempts::update_findings */
+        UPDATE findings
+           SET state = CASE WHEN repair IS NULL THEN 'waiting' ELSE $2 END,
+               deferral = $3,
+               next_at = $4,
+               tries = tries + $5,
+               repaired_at = CASE WHEN $6 THEN $7 ELSE repaired_at END,
+               waited_ms = COALESCE($8, waited_ms)
+         WHERE state = 'running'
+           AND id {IN (SELECT finding_id FROM attempts WHERE id {IN $1})}";
     tx.query(sql)
         .bind(attempts)
         .bind(transition.state)
@@ -334,8 +281,7 @@ async fn update_findings(
         .bind(now)
         .bind(transition.waited_ms())
         .execute()
-        .await
-        .sql_context("updating the findings of finished attempts")?;
+        .await?;
     Ok(())
 }
 
@@ -344,7 +290,7 @@ pub(super) async fn finish_vanished(tx: &mut Tx, ids: &Ids) -> Result<()> {
     if ids.0.is_empty() {
         return Ok(());
     }
-    let now = now(tx).await?;
+    let now = tx.now().await?;
     let transition = FindingTransition::retry(PREEMPTION_DELAY, now);
     let ending = Ending::new(AttemptState::Stale, "the repository no longer exists", transition);
     archive(tx, ids, &ending, now).await
@@ -388,8 +334,7 @@ pub async fn has_lost_or_obsolete(db: &Database) -> Result<CleanupNeeded> {
         .bind(Millis::from(CLOSED_GRACE))
         .bind(Millis::from(MAX_LEASE_DURATION))
         .fetch_one()
-        .await
-        .sql_context("checking for lost or obsolete attempts")?;
+        .await?;
     Ok(CleanupNeeded { lost, obsolete })
 }
 
@@ -405,46 +350,29 @@ pub async fn reap_lost(db: &Database, limit: i64) -> Result<Vec<Attempt>> {
     )
     .bind(Millis::from(MAX_LEASE_DURATION))
     .execute()
-    .await
-    .sql_context("shortening leases after a backward clock step")?;
+    .await?;
     retry_conflicts(|| try_reap_lost(db, limit)).await
 }
 
 async fn try_reap_lost(db: &Database, limit: i64) -> Result<Vec<Attempt>> {
     let mut tx = Tx::begin(db).await?;
-    let sql = tx.engine().sql(
-        r"/* attempts::lost, sqlite */
-          SELECT id, finding_id, goal, subject, repair, number, state, priority_class, priority,
-                 plan, epoch, worker, lease_until, queued_at, started_at, progress
-            FROM attempts
-           WHERE state = 'running'
-             AND lease_until < (SELECT now FROM clock)
-             AND step IN (SELECT value FROM json_each($2))
-           ORDER BY lease_until
-           LIMIT $1",
-        r"/* attempts::lost, postgres */
-          SELECT id, finding_id, goal, subject, repair, number, state, priority_class, priority,
-                 plan, epoch, worker, lease_until, queued_at, started_at, progress
-            FROM attempts
-           WHERE state = 'running'
-             AND lease_until < (SELECT now FROM clock)
-             AND step = ANY($2)
-           ORDER BY lease_until
-           LIMIT $1
-             FOR UPDATE SKIP LOCKED",
-    );
-    let lost: Vec<Attempt> = tx
-        .query(sql)
-        .bind(limit)
-        .bind(super::known_steps())
-        .fetch_all()
-        .await
-        .sql_context("selecting lost attempts")?;
+    let sql = r"/* attempts::lost */
+        SELECT id, finding_id, goal, subject, repair, number, state, priority_class, priority,
+               plan, epoch, worker, lease_until, queued_at, started_at, progress
+          FROM attempts
+         WHERE state = 'running'
+           AND lease_until < (SELECT now FROM clock)
+           AND step {IN $2}
+         ORDER BY lease_until
+         LIMIT $1
+          {FOR UPDATE SKIP LOCKED}";
+    let lost: Vec<Attempt> =
+        tx.query(sql).bind(limit).bind(super::known_steps()).fetch_all().await?;
     if lost.is_empty() {
         return Ok(Vec::new());
     }
 
-    let now = now(&mut tx).await?;
+    let now = tx.now().await?;
     let ids = Ids(lost.iter().map(|attempt| attempt.id.0).collect());
     let transition = FindingTransition::retry(Duration::ZERO, now);
     let ending = Ending::new(AttemptState::Lost, "the worker's lease expired", transition);
@@ -482,69 +410,44 @@ enum ObsoleteReason {
 }
 
 impl ObsoleteReason {
-    const fn sql(self, engine: Engine) -> &'static str {
+    const fn sql(self) -> &'static str {
         match self {
-            Self::FindingClosed => engine.sql(
-                r"/* attempts::finding_closed, sqlite */
-                  SELECT a.id
-                    FROM attempts a
-                   WHERE NOT EXISTS (SELECT 1 FROM findings f WHERE f.id = a.finding_id)
-                     AND (a.state = 'queued'
-                          OR NOT EXISTS (SELECT 1
-                                           FROM finding_history h
-                                          WHERE h.id = a.finding_id
-                                            AND h.closed_at > (SELECT now FROM clock) - $2))
-                   ORDER BY a.id
-                   LIMIT $1",
-                // A subquery per attempt is cheap because attempts are few. An anti-join would scan
-                // all findings.
-                r"/* attempts::finding_closed, postgres */
-                  SELECT a.id
-                    FROM attempts a
-                   WHERE (SELECT f.id FROM findings f WHERE f.id = a.finding_id) IS NULL
-                     AND (a.state = 'queued'
-                          OR NOT EXISTS (SELECT 1
-                                           FROM finding_history h
-                                          WHERE h.id = a.finding_id
-                                            AND h.closed_at > (SELECT now FROM clock) - $2))
-                   ORDER BY a.id
-                   LIMIT $1
-                     FOR UPDATE OF a SKIP LOCKED",
-            ),
-            Self::DestinationOffline => engine.sql(
-                r"/* attempts::destination_offline, sqlite */
-                  SELECT a.id
-                    FROM attempts a
-                    JOIN fileservers d ON d.id = a.destination_id
-                   WHERE d.health = 'offline' AND a.step <> 'exec'
-                   ORDER BY a.id
-                   LIMIT $1",
-                r"/* attempts::destination_offline, postgres */
-                  SELECT a.id
-                    FROM attempts a
-                    JOIN fileservers d ON d.id = a.destination_id
-                   WHERE d.health = 'offline' AND a.step <> 'exec'
-                   ORDER BY a.id
-                   LIMIT $1
-                     FOR UPDATE OF a SKIP LOCKED",
-            ),
-            Self::SourceOffline => engine.sql(
-                r"/* attempts::source_offline, sqlite */
-                  SELECT a.id
-                    FROM attempts a
-                    JOIN fileservers s ON s.id = a.source_id
-                   WHERE s.health = 'offline'
-                   ORDER BY a.id
-                   LIMIT $1",
-                r"/* attempts::source_offline, postgres */
-                  SELECT a.id
-                    FROM attempts a
-                    JOIN fileservers s ON s.id = a.source_id
-                   WHERE s.health = 'offline'
-                   ORDER BY a.id
-                   LIMIT $1
-                     FOR UPDATE OF a SKIP LOCKED",
-            ),
+            // A subquery per attempt is cheap because attempts are few. An anti-join would scan
+            // all findings.
+            Self::FindingClosed => {
+                r"/* attempts::finding_closed */
+                SELECT a.id
+                  FROM attempts a
+                 WHERE (SELECT f.id FROM findings f WHERE f.id = a.finding_id) IS NULL
+                   AND (a.state = 'queued'
+                        OR NOT EXISTS (SELECT 1
+                                         FROM finding_history h
+                                        WHERE h.id = a.finding_id
+                                          AND h.closed_at > (SELECT now FROM clock) - $2))
+                 ORDER BY a.id
+                 LIMIT $1
+                  {FOR UPDATE OF a SKIP LOCKED}"
+            }
+            Self::DestinationOffline => {
+                r"/* attempts::destination_offline */
+                SELECT a.id
+                  FROM attempts a
+                  JOIN fileservers d ON d.id = a.destination_id
+                 WHERE d.health = 'offline' AND a.step <> 'exec'
+                 ORDER BY a.id
+                 LIMIT $1
+                  {FOR UPDATE OF a SKIP LOCKED}"
+            }
+            Self::SourceOffline => {
+                r"/* attempts::source_offline */
+                SELECT a.id
+                  FROM attempts a
+                  JOIN fileservers s ON s.id = a.source_id
+                 WHERE s.health = 'offline'
+                 ORDER BY a.id
+                 LIMIT $1
+                  {FOR UPDATE OF a SKIP LOCKED}"
+            }
         }
     }
 
@@ -558,19 +461,18 @@ impl ObsoleteReason {
 }
 
 async fn cancel_for_reason(db: &Database, limit: i64, reason: ObsoleteReason) -> Result<u64> {
-    let context = "cancelling obsolete attempts";
     let mut tx = Tx::begin(db).await?;
-    let sql = reason.sql(tx.engine());
+    let sql = reason.sql();
     let mut query = tx.query(sql).bind(limit);
     if reason == ObsoleteReason::FindingClosed {
         query = query.bind(Millis::from(CLOSED_GRACE));
     }
-    let ids = Ids(query.scalars().await.sql_context(context)?);
+    let ids = Ids(query.scalars().await?);
     if ids.0.is_empty() {
         return Ok(0);
     }
 
-    let now = now(&mut tx).await?;
+    let now = tx.now().await?;
     let transition = FindingTransition::retry(Duration::ZERO, now);
     let ending = Ending::new(AttemptState::Cancelled, reason.message(), transition);
     archive(&mut tx, &ids, &ending, now).await?;
@@ -586,22 +488,15 @@ pub async fn preempt(db: &Database, id: AttemptId) -> Result<bool> {
 
 async fn try_preempt(db: &Database, id: AttemptId) -> Result<bool> {
     let mut tx = Tx::begin(db).await?;
-    let sql = tx.engine().sql(
-        r"/* attempts::lock_preempted, sqlite */
-          SELECT optional
-            FROM attempts
-           WHERE id = $1",
-        r"/* attempts::lock_preempted, postgres */
-          SELECT optional
-            FROM attempts
-           WHERE id = $1
-             FOR UPDATE",
-    );
-    let found: Option<bool> =
-        tx.query(sql).bind(id).optional_scalar().await.sql_context("preempting an attempt")?;
+    let sql = r"/* attempts::lock_preempted */
+        SELECT optional
+          FROM attempts
+         WHERE id = $1
+          {FOR UPDATE}";
+    let found: Option<bool> = tx.query(sql).bind(id).optional_scalar().await?;
     let Some(is_optional) = found else { return Ok(false) };
 
-    let now = now(&mut tx).await?;
+    let now = tx.now().await?;
     let delay = if is_optional { PREEMPTION_DELAY } else { DUE_PREEMPTION_DELAY };
     let transition = FindingTransition::retry(delay, now);
     let ending =
@@ -613,7 +508,7 @@ async fn try_preempt(db: &Database, id: AttemptId) -> Result<bool> {
 
 /// A successful attempt that has yet to be recorded.
 #[derive(Debug, Clone)]
-pub(crate) struct SucceededAttempt {
+struct SucceededAttempt {
     id: AttemptId,
     epoch: i64,
     message: String,
@@ -644,31 +539,17 @@ async fn record_successes(
     locking: Locking,
 ) -> Result<BTreeMap<AttemptId, bool>> {
     let may_skip = locking == Locking::Skip && tx.engine() == Engine::Postgres;
-    let sql = match (tx.engine(), locking) {
-        (Engine::Sqlite, _) => {
-            r"/* attempts::lock_succeeded, sqlite */
-              SELECT id, epoch, state = 'running'
-                FROM attempts
-               WHERE id IN (SELECT value FROM json_each($1))"
-        }
-        (Engine::Postgres, Locking::Skip) => {
-            r"/* attempts::lock_succeeded, postgres */
-              SELECT id, epoch, state = 'running'
-                FROM attempts
-               WHERE id = ANY($1)
-                 FOR UPDATE SKIP LOCKED"
-        }
-        (Engine::Postgres, Locking::Wait) => {
-            r"/* attempts::wait_for_succeeded, postgres */
-              SELECT id, epoch, state = 'running'
-                FROM attempts
-               WHERE id = ANY($1)
-                 FOR UPDATE"
-        }
+    let sql = r"/* attempts::lock_succeeded */
+        SELECT id, epoch, state = 'running'
+          FROM attempts
+         WHERE id {IN $1}";
+    let lock = match locking {
+        Locking::Skip => "FOR UPDATE SKIP LOCKED",
+        Locking::Wait => "FOR UPDATE",
     };
     let ids = Ids(batch.iter().map(|attempt| attempt.id.0).collect());
     let locked: Vec<(AttemptId, i64, bool)> =
-        tx.query(sql).bind(&ids).fetch_all().await.sql_context("finishing attempts")?;
+        tx.query_locking(sql, lock).bind(&ids).fetch_all().await?;
 
     let mut outcomes = BTreeMap::new();
     let mut reports = Reports::default();
@@ -685,7 +566,7 @@ async fn record_successes(
         }
     }
 
-    let now = now(tx).await?;
+    let now = tx.now().await?;
     let outcome = AttemptState::Succeeded;
     let transition = FindingTransition::for_outcome(outcome, Duration::ZERO, now);
     archive_reports(tx, &reports, outcome, &transition, now).await?;

@@ -12,7 +12,7 @@ use trued_model::id::AttemptId;
 
 use crate::engine::transaction::Tx;
 use crate::engine::values::Ids;
-use crate::{Database, Result, SqlContext};
+use crate::{Database, Result};
 
 /// Reason shown to Git clients.
 const REASON: &str =
@@ -23,57 +23,29 @@ pub(super) async fn acquire(tx: &mut Tx, claimed: &Ids, lease: Duration) -> Resu
     if claimed.0.is_empty() {
         return Ok(());
     }
-    let sql = tx.engine().sql(
-        r"/* attempts::lock_writes, sqlite */
-          UPDATE repositories
-             SET write_lock_until = (SELECT now FROM clock) + $2,
-                 write_lock_reason = $3,
-                 write_lock_attempt = a.id
-            FROM attempts a
-           WHERE a.id IN (SELECT value FROM json_each($1))
-             AND a.plan->>'write_lock' = 1
-             AND repositories.id = a.repository_id",
-        r"/* attempts::lock_writes, postgres */
-          UPDATE repositories
-             SET write_lock_until = (SELECT now FROM clock) + $2,
-                 write_lock_reason = $3,
-                 write_lock_attempt = a.id
-            FROM attempts a
-           WHERE a.id = ANY($1)
-             AND a.plan->>'write_lock' = 'true'
-             AND repositories.id = a.repository_id",
-    );
-    tx.query(sql)
-        .bind(claimed)
-        .bind(Millis::from(lease))
-        .bind(REASON)
-        .execute()
-        .await
-        .sql_context("acquiring write locks")?;
+    let sql = r"/* attempts::lock_writes */
+        UPDATE repositories
+           SET write_lock_until = (SELECT now FROM clock) + $2,
+               write_lock_reason = $3,
+               write_lock_attempt = a.id
+          FROM attempts a
+         WHERE a.id {IN $1}
+           AND a.plan->>'write_lock' = {sqlite: 1} {postgres: 'true'}
+           AND repositories.id = a.repository_id";
+    tx.query(sql).bind(claimed).bind(Millis::from(lease)).bind(REASON).execute().await?;
     Ok(())
 }
 
 /// Releases the locks of these attempts. Their rows must still exist.
 pub(super) async fn release(tx: &mut Tx, attempts: &Ids) -> Result<()> {
-    let sql = tx.engine().sql(
-        r"/* attempts::unlock_writes, sqlite */
-          UPDATE repositories
-             SET write_lock_until = NULL,
-                 write_lock_reason = NULL,
-                 write_lock_attempt = NULL
-           WHERE id IN (SELECT repository_id
-                          FROM attempts
-                         WHERE id IN (SELECT value FROM json_each($1)))
-             AND write_lock_attempt IN (SELECT value FROM json_each($1))",
-        r"/* attempts::unlock_writes, postgres */
-          UPDATE repositories
-             SET write_lock_until = NULL,
-                 write_lock_reason = NULL,
-                 write_lock_attempt = NULL
-           WHERE id = ANY (ARRAY(SELECT repository_id FROM attempts WHERE id = ANY($1)))
-             AND write_lock_attempt = ANY($1)",
-    );
-    tx.query(sql).bind(attempts).execute().await.sql_context("releasing write locks")?;
+    let sql = r"/* attempts::unlock_writes */
+        UPDATE repositories
+           SET write_lock_until = NULL,
+               write_lock_reason = NULL,
+               write_lock_attempt = NULL
+         WHERE id {IN (SELECT repository_id FROM attempts WHERE id {IN $1})}
+           AND write_lock_attempt {IN $1}";
+    tx.query(sql).bind(attempts).execute().await?;
     Ok(())
 }
 
@@ -102,7 +74,6 @@ pub async fn renew_write_lock(
         .bind(epoch)
         .bind(Millis::from(lease))
         .execute()
-        .await
-        .sql_context("renewing a write lock")?;
+        .await?;
     Ok(renewed == 1)
 }

@@ -16,7 +16,8 @@ use trued_model::id::EvaluationId;
 
 use crate::engine::transaction::{Tx, retry_conflicts};
 use crate::engine::values::Ids;
-use crate::{Database, Engine, Result, SqlContext};
+use crate::repository_lock::IN_ID_ORDER;
+use crate::{Database, Engine, Result};
 
 /// Upper bound of the last batch in a pass. It is open-ended so that it includes new IDs.
 const UNBOUNDED: i64 = i64::MAX;
@@ -52,7 +53,6 @@ pub async fn total_drift(db: &Database) -> Result<i64> {
     )
     .scalar()
     .await
-    .sql_context("reading the background scan's drift count")
 }
 
 /// Advances to the next batch of `size` IDs and corrects its repositories' counts. Returns `None`
@@ -101,7 +101,6 @@ async fn read_position(db: &Database) -> Result<Position> {
     )
     .fetch_one()
     .await
-    .sql_context("reading the background scan position")
 }
 
 async fn find_batch_end(db: &Database, after: i64, size: i64) -> Result<i64> {
@@ -118,8 +117,7 @@ async fn find_batch_end(db: &Database, after: i64, size: i64) -> Result<i64> {
         .bind(after)
         .bind(size - 1)
         .optional_scalar()
-        .await
-        .sql_context("choosing the next background scan batch")?;
+        .await?;
     Ok(last.unwrap_or(UNBOUNDED))
 }
 
@@ -160,73 +158,40 @@ async fn find_miscounted(db: &Database, after: i64, until: i64) -> Result<Ids> {
     .bind(CORRECTION_BATCH_SIZE)
     .scalars()
     .await
-    .sql_context("checking cached replica counts")
     .map(Ids)
 }
 
 /// Recounts under the repository locks. All replica writers take these locks first, so the result
 /// is exact.
 async fn correct_counts(db: &Database, incorrect: &Ids) -> Result<i64> {
-    let context = "correcting cached replica counts";
     let mut tx = Tx::begin(db).await?;
     // On SQLite, the transaction already holds the database's write lock.
     if tx.engine() == Engine::Postgres {
-        tx.query(
-            r"/* candidates::lock, postgres */
-              SELECT id
-                FROM repositories
-               WHERE id = ANY($1)
-               ORDER BY id
-                 FOR UPDATE",
-        )
-        .bind(incorrect)
-        .execute()
-        .await
-        .sql_context(context)?;
+        tx.query_locking(IN_ID_ORDER, "FOR UPDATE").bind(incorrect).execute().await?;
     }
 
-    let sql = tx.engine().sql(
-        r"/* candidates::correct_counts, sqlite */
-          UPDATE repositories
-             SET replica_count = c.replicas, rack_count = c.racks
-            FROM (SELECT j.value AS id,
-                         count(r.fileserver_id) AS replicas,
-                         count(DISTINCT f.rack_id) AS racks
-                    FROM json_each($1) j
-                    LEFT JOIN replicas r ON r.repository_id = j.value
-                    LEFT JOIN fileservers f ON f.id = r.fileserver_id
-                   GROUP BY j.value) c
-           WHERE repositories.id = c.id AND (replica_count <> c.replicas OR rack_count <> c.racks)",
-        r"/* candidates::correct_counts, postgres */
-          UPDATE repositories
-             SET replica_count = c.replicas, rack_count = c.racks
-            FROM (SELECT p.id,
-                         count(r.fileserver_id) AS replicas,
-                         count(DISTINCT f.rack_id) AS racks
-                    FROM unnest(CAST($1 AS BIGINT[])) AS p (id)
-                    LEFT JOIN replicas r ON r.repository_id = p.id
-                    LEFT JOIN fileservers f ON f.id = r.fileserver_id
-                   GROUP BY p.id) c
-           WHERE repositories.id = c.id AND (replica_count <> c.replicas OR rack_count <> c.racks)",
-    );
-    let corrected = tx.query(sql).bind(incorrect).execute().await.sql_context(context)?;
+    let sql = r"/* candidates::correct_counts */
+        UPDATE repositories
+           SET replica_count = c.replicas, rack_count = c.racks
+          FROM (SELECT j.value AS id,
+                       count(r.fileserver_id) AS replicas,
+                       count(DISTINCT f.rack_id) AS racks
+                  FROM {sqlite: json_each($1) j}
+                       {postgres: unnest(CAST($1 AS BIGINT[])) AS j (value)}
+                  LEFT JOIN replicas r ON r.repository_id = j.value
+                  LEFT JOIN fileservers f ON f.id = r.fileserver_id
+                 GROUP BY j.value) c
+         WHERE repositories.id = c.id AND (replica_count <> c.replicas OR rack_count <> c.racks)";
+    let corrected = tx.query(sql).bind(incorrect).execute().await?;
 
     // This is not drift: no trigger updates the column when a rack changes its zone.
-    let sql = tx.engine().sql(
-        r"/* candidates::correct_evenness, sqlite */
-          UPDATE repositories
-             SET uneven_from = (SELECT u.uneven_from
-                                  FROM zone_evenness u
-                                 WHERE u.repository_id = repositories.id)
-           WHERE id IN (SELECT value FROM json_each($1))",
-        r"/* candidates::correct_evenness, postgres */
-          UPDATE repositories
-             SET uneven_from = (SELECT u.uneven_from
-                                  FROM zone_evenness u
-                                 WHERE u.repository_id = repositories.id)
-           WHERE id = ANY($1)",
-    );
-    tx.query(sql).bind(incorrect).execute().await.sql_context(context)?;
+    let sql = r"/* candidates::correct_evenness */
+        UPDATE repositories
+           SET uneven_from = (SELECT u.uneven_from
+                                FROM zone_evenness u
+                               WHERE u.repository_id = repositories.id)
+         WHERE id {IN $1}";
+    tx.query(sql).bind(incorrect).execute().await?;
     tx.commit().await?;
     Ok(i64::try_from(corrected).unwrap_or(i64::MAX))
 }
@@ -248,8 +213,7 @@ async fn store_batch(db: &Database, batch: ScanBatch) -> Result<()> {
     .bind(batch.until)
     .bind(batch.corrected)
     .execute()
-    .await
-    .sql_context("advancing the background scan")?;
+    .await?;
     Ok(())
 }
 
@@ -301,7 +265,6 @@ pub async fn missed_subjects(
     .bind(skips_single_fault)
     .scalars()
     .await
-    .sql_context("checking for violations that only the background scan found")
 }
 
 /// Counts these repositories as drift and keeps them as candidates while they have open findings.
@@ -310,28 +273,17 @@ pub async fn record_drift(db: &Database, repositories: &[i64]) -> Result<()> {
 }
 
 async fn try_record_drift(db: &Database, repositories: &[i64]) -> Result<()> {
-    let context = "recording background scan drift";
     let mut tx = Tx::begin(db).await?;
-    let sql = tx.engine().sql(
-        r"/* candidates::mark_drift, sqlite */
-          UPDATE candidates
-             SET drift = TRUE,
-                 single_fault = FALSE,
-                 faulty_fileserver_id = NULL,
-                 replication_factor = NULL,
-                 replica_count = NULL
-           WHERE repository_id IN (SELECT value FROM json_each($1))",
-        r"/* candidates::mark_drift, postgres */
-          UPDATE candidates
-             SET drift = TRUE,
-                 single_fault = FALSE,
-                 faulty_fileserver_id = NULL,
-                 replication_factor = NULL,
-                 replica_count = NULL
-           WHERE repository_id = ANY($1)",
-    );
+    let sql = r"/* candidates::mark_drift */
+        UPDATE candidates
+           SET drift = TRUE,
+               single_fault = FALSE,
+               faulty_fileserver_id = NULL,
+               replication_factor = NULL,
+               replica_count = NULL
+         WHERE repository_id {IN $1}";
     let ids = Ids(repositories.to_vec());
-    tx.query(sql).bind(&ids).execute().await.sql_context(context)?;
+    tx.query(sql).bind(&ids).execute().await?;
     count_drift(&mut tx, i64::try_from(repositories.len()).unwrap_or(i64::MAX)).await?;
     tx.commit().await
 }
@@ -345,7 +297,6 @@ pub(super) async fn count_drift(tx: &mut Tx, count: i64) -> Result<()> {
     )
     .bind(count)
     .execute()
-    .await
-    .sql_context("updating the drift count")?;
+    .await?;
     Ok(())
 }

@@ -5,7 +5,7 @@
 
 use crate::engine::timeouts;
 use crate::engine::transaction::{Tx, retry_conflicts};
-use crate::{Database, Engine, Result, SqlContext};
+use crate::{Database, Engine, Result};
 
 /// An incorrect counter.
 #[derive(Debug, Clone, sqlx_macros::FromRow)]
@@ -50,13 +50,12 @@ pub async fn find_mismatches(db: &Database) -> Result<Vec<CounterMismatch>> {
           LEFT JOIN counters c ON c.name = n.name
          WHERE n.value <> COALESCE(c.value, 0)";
 
-    let context = "verifying population counters";
     if db.engine() == Engine::Sqlite {
         // A transaction would hold the write lock.
-        return db.read(sql).fetch_all().await.sql_context(context);
+        return db.read(sql).fetch_all().await;
     }
-    let mut tx = timeouts::begin(db, timeouts::BULK).await?;
-    let mismatches = tx.query(sql).fetch_all().await.sql_context(context)?;
+    let mut tx = Tx::begin_with_timeout(db, timeouts::BULK).await?;
+    let mismatches = tx.query(sql).fetch_all().await?;
     tx.commit().await?;
     Ok(mismatches)
 }
@@ -80,7 +79,6 @@ pub async fn correct_all(db: &Database, mismatches: &[CounterMismatch]) -> Resul
 /// Corrects one counter per transaction, because placement changes lock several counters in their
 /// own order. Returns `false` if the number of corrections so far is not `corrections`.
 async fn correct(db: &Database, mismatch: &CounterMismatch, corrections: i64) -> Result<bool> {
-    let context = "correcting population counters";
     let mut tx = Tx::begin(db).await?;
     let claimed = tx
         .query(
@@ -91,8 +89,7 @@ async fn correct(db: &Database, mismatch: &CounterMismatch, corrections: i64) ->
         )
         .bind(corrections)
         .execute()
-        .await
-        .sql_context(context)?;
+        .await?;
     if claimed == 0 {
         return Ok(false);
     }
@@ -106,8 +103,7 @@ async fn correct(db: &Database, mismatch: &CounterMismatch, corrections: i64) ->
     .bind(&mismatch.name)
     .bind(mismatch.difference)
     .execute()
-    .await
-    .sql_context(context)?;
+    .await?;
     super::background_scan::count_drift(&mut tx, 1).await?;
     tx.commit().await?;
     Ok(true)

@@ -21,7 +21,9 @@ use trued_model::id::EvaluationId;
 use trued_model::step::Step;
 
 use crate::engine::transaction::{Tx, retry_conflicts};
-use crate::{Database, DatabaseError, Engine, Result, SqlContext, circuit_breakers, goals};
+use crate::reconcile::{circuit_breakers, goals};
+use crate::webhook_events::fleet::{FindingChange, add_findings};
+use crate::{Database, DatabaseError, Engine, Result};
 
 mod apply;
 mod breakers;
@@ -287,7 +289,8 @@ async fn open_first_batch(
     }
 
     let remaining = params.max_findings - open;
-    let is_flood = remaining.min(count.stored - open) > FLOOD_THRESHOLD
+    let expected = remaining.min(count.stored - open);
+    let is_flood = expected > FLOOD_THRESHOLD
         && open_context.initial_state(params) == FindingState::Ready
         && tx.engine() == Engine::Postgres;
     let opened = if is_flood {
@@ -298,6 +301,10 @@ async fn open_first_batch(
     if is_flood || opened >= ANALYZE_THRESHOLD {
         analyze_if_stale(tx, opened).await?;
     }
+    // The event also counts the rest of a flood, so that the evaluation has only one.
+    let count = if is_flood { expected } else { opened };
+    let change = FindingChange::Opened { count, by: open_context.evaluation };
+    add_findings(tx, &params.goal, change).await?;
     Ok(FirstBatch { opened, is_flood })
 }
 
@@ -308,15 +315,14 @@ async fn analyze_if_stale(tx: &mut Tx, opened: i64) -> Result<()> {
     if tx.engine() == Engine::Sqlite {
         return Ok(());
     }
-    let context = "analyzing findings";
     let sql = r"/* findings::statistics_are_stale, postgres */
         SELECT reltuples < $1
           FROM pg_class
          WHERE oid = CAST('findings' AS regclass)";
-    let stale: bool = tx.query(sql).bind(opened).scalar().await.sql_context(context)?;
+    let stale: bool = tx.query(sql).bind(opened).scalar().await?;
     if stale {
         let sql = "/* findings::analyze_open, postgres */ ANALYZE (SKIP_LOCKED) findings";
-        tx.query(sql).execute().await.sql_context(context)?;
+        tx.query(sql).execute().await?;
     }
     Ok(())
 }
@@ -373,8 +379,7 @@ async fn try_open_remaining(
     .bind(open_context.evaluation)
     .bind(opened)
     .execute()
-    .await
-    .sql_context("recording an evaluation")?;
+    .await?;
     tx.commit_and_chain().await?;
     Ok(opened)
 }
@@ -389,7 +394,6 @@ async fn count_open(tx: &mut Tx, params: &MergeParams) -> Result<i64> {
     .bind(&params.goal)
     .scalar()
     .await
-    .sql_context("counting a goal's open findings")
 }
 
 /// Opens findings for new subjects in no particular order.
@@ -454,7 +458,6 @@ async fn insert(
         .bind(limit)
         .uncached()
         .execute()
-        .await
-        .sql_context("opening findings")?;
+        .await?;
     Ok(i64::try_from(opened).unwrap_or(i64::MAX))
 }

@@ -6,14 +6,16 @@ use trued_model::checksum::Checksum;
 use trued_model::id::{FileserverId, RepositoryId};
 
 use super::{ClosedState, MAX_EPOCH, advance_version, close_batched, next_epoch};
-use crate::engine::transaction::{Tx, retry_conflicts};
+use crate::engine::transaction::{Transactional, Tx, retry_conflicts};
 use crate::engine::values::Ids;
-use crate::repositories::lock_live;
-use crate::{Database, Result, SqlContext, webhook_events};
+use crate::repository_lock::lock_live;
+use crate::route_leases::RouteChange;
+use crate::storage::purges::{DELETE_ADOPTION, DELETE_REPLICAS_AHEAD};
+use crate::{Database, Result, webhook_events};
 
 /// Requests that the replica on `from` become authoritative, replacing any earlier request.
 pub async fn request_adoption(
-    db: &Database,
+    db: &dyn Transactional,
     repository: RepositoryId,
     from: FileserverId,
 ) -> Result<()> {
@@ -30,8 +32,7 @@ pub async fn request_adoption(
     .bind(repository)
     .bind(from)
     .execute()
-    .await
-    .sql_context("recording an adoption request")?;
+    .await?;
     tx.commit().await
 }
 
@@ -49,7 +50,6 @@ pub async fn pending_adoption(
     .bind(repository)
     .optional_scalar()
     .await
-    .sql_context("reading an adoption request")
 }
 
 /// Cancels the adoption request if a push committed after it, and returns whether it did. The
@@ -71,8 +71,7 @@ pub async fn cancel_superseded_adoption(db: &Database, repository: RepositoryId)
         )
         .bind(repository)
         .execute()
-        .await
-        .sql_context("checking for pushes since an adoption request")?;
+        .await?;
     Ok(cancelled > 0)
 }
 
@@ -105,7 +104,6 @@ pub async fn repositories_ahead_of_database(db: &Database) -> Result<Vec<String>
     )
     .scalars()
     .await
-    .sql_context("listing repositories with replicas ahead of the database")
 }
 
 /// Returns whether a replica of the repository is ahead of the database.
@@ -133,8 +131,7 @@ pub async fn advance_epoch(
         .bind(observed_epoch)
         .bind(MAX_EPOCH)
         .execute()
-        .await
-        .sql_context("raising a push epoch")?;
+        .await?;
     Ok(raised > 0)
 }
 
@@ -156,8 +153,7 @@ async fn try_fence_all(db: &Database, repository: RepositoryId) -> Result<Option
     .bind(repository)
     .bind(epoch)
     .execute()
-    .await
-    .sql_context("fencing a repository's pushes")?;
+    .await?;
     tx.commit().await?;
     Ok(Some(epoch))
 }
@@ -189,7 +185,7 @@ pub async fn adopt(db: &Database, adoption: &Adoption<'_>) -> Result<bool> {
 }
 
 async fn try_adopt(db: &Database, adoption: &Adoption<'_>) -> Result<bool> {
-    let mut tx = Tx::begin(db).await?;
+    let mut tx = RouteChange::begin(db, adoption.repository).await?;
     let row = lock_live(&mut tx, adoption.repository).await?;
     let is_unchanged =
         row.is_some_and(|row| row.version == adoption.version && row.push_epoch == adoption.epoch);
@@ -197,7 +193,7 @@ async fn try_adopt(db: &Database, adoption: &Adoption<'_>) -> Result<bool> {
         return Ok(false);
     }
     make_authoritative(&mut tx, adoption).await?;
-    webhook_events::add_adoption(&mut tx, adoption.repository).await?;
+    webhook_events::repositories::add_adoption(&mut tx, adoption.repository).await?;
     tx.commit().await?;
     Ok(true)
 }
@@ -205,7 +201,6 @@ async fn try_adopt(db: &Database, adoption: &Adoption<'_>) -> Result<bool> {
 /// Writes an adoption. The caller has locked the repository and checked that it is unchanged.
 pub(crate) async fn make_authoritative(tx: &mut Tx, adoption: &Adoption<'_>) -> Result<()> {
     let Adoption { repository, next_version_number, from, checksum, matching, by, .. } = adoption;
-    let context = "adopting a replica";
     tx.query(
         r"/* pushes::abort_for_adoption */
           UPDATE pushes
@@ -218,58 +213,24 @@ pub(crate) async fn make_authoritative(tx: &mut Tx, adoption: &Adoption<'_>) -> 
     .bind(repository)
     .bind(by)
     .execute()
-    .await
-    .sql_context(context)?;
+    .await?;
 
     close_batched(tx, *repository, ClosedState::Aborted, Some(by)).await?;
-    tx.query(
-        r"/* pushes::delete_adoption */
-          DELETE FROM adoptions
-           WHERE repository_id = $1",
-    )
-    .bind(repository)
-    .execute()
-    .await
-    .sql_context(context)?;
+    tx.query(DELETE_ADOPTION).bind(repository).execute().await?;
 
-    tx.query(
-        r"/* pushes::clear_replicas_ahead */
-          DELETE FROM replicas_ahead
-           WHERE repository_id = $1",
-    )
-    .bind(repository)
-    .execute()
-    .await
-    .sql_context(context)?;
+    tx.query(DELETE_REPLICAS_AHEAD).bind(repository).execute().await?;
 
     let matching = Ids::of(matching);
-    let sql = tx.engine().sql(
-        r"/* pushes::mark_adopted_in_sync, sqlite */
-          UPDATE replicas
-             SET in_sync = TRUE,
-                 out_of_sync_since = NULL,
-                 corruption = NULL
-           WHERE repository_id = $1
-             AND state IN ('live', 'leaving')
-             AND (corruption IS NULL OR fileserver_id = $3)
-             AND fileserver_id IN (SELECT value FROM json_each($2))",
-        r"/* pushes::mark_adopted_in_sync, postgres */
-          UPDATE replicas
-             SET in_sync = TRUE,
-                 out_of_sync_since = NULL,
-                 corruption = NULL
-           WHERE repository_id = $1
-             AND state IN ('live', 'leaving')
-             AND (corruption IS NULL OR fileserver_id = $3)
-             AND fileserver_id = ANY($2)",
-    );
-    tx.query(sql)
-        .bind(repository)
-        .bind(&matching)
-        .bind(from)
-        .execute()
-        .await
-        .sql_context(context)?;
+    let sql = r"/* pushes::mark_adopted_in_sync */
+        UPDATE replicas
+           SET in_sync = TRUE,
+               out_of_sync_since = NULL,
+               corruption = NULL
+         WHERE repository_id = $1
+           AND state IN ('live', 'leaving')
+           AND (corruption IS NULL OR fileserver_id = $3)
+           AND fileserver_id {IN $2}";
+    tx.query(sql).bind(repository).bind(&matching).bind(from).execute().await?;
 
     // A size of zero keeps the recorded sizes.
     advance_version(

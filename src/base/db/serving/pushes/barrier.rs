@@ -9,7 +9,7 @@ use std::time::Duration;
 use trued_model::id::RepositoryId;
 use trued_model::{Millis, Timestamp};
 
-use crate::{Database, Result, SqlContext};
+use crate::{Database, Result};
 
 /// The longest time for which one barrier delays a push. A barrier is never renewed.
 pub const LIFETIME: Duration = Duration::from_secs(10);
@@ -34,8 +34,7 @@ pub async fn raise(
         .bind(repair_epoch)
         .bind(Millis::from(LIFETIME))
         .scalars()
-        .await
-        .sql_context("raising the write barrier")?;
+        .await?;
     Ok(raised.pop())
 }
 
@@ -50,7 +49,6 @@ pub async fn release(db: &Database, repository: RepositoryId, until: Timestamp) 
     .bind(repository)
     .bind(until)
     .execute()
-    .await
-    .sql_context("releasing the write barrier")?;
+    .await?;
     Ok(())
 }

@@ -5,11 +5,11 @@ use std::ops::RangeInclusive;
 
 use trued_model::Timestamp;
 use trued_model::id::RepositoryId;
-use trued_model::report::PushState;
 use trued_model::wire::push::RefCommand;
 
 use crate::engine::values::Ids;
-use crate::{Database, DatabaseError, Result, SqlContext};
+use crate::report::rows::PushState;
+use crate::{Database, DatabaseError, Result};
 
 /// Maximum number of ref updates returned per push of a page. A push may have 100,000.
 const MAX_LISTED_COMMANDS: i64 = 20;
@@ -112,18 +112,6 @@ pub struct FleetLogFilter<'a> {
     pub limit: i64,
 }
 
-/// Returns up to `limit` of a repository's pushes with IDs below `before`, newest first.
-#[cfg(any(test, feature = "test-util"))]
-pub async fn list_history(
-    db: &Database,
-    repository: RepositoryId,
-    before: i64,
-    limit: i64,
-) -> Result<Vec<PushRecord>> {
-    let ids = search_log(db, repository, &LogFilter::page(before, limit)).await?;
-    read(db, &ids, &CommandFilter::FIRST).await
-}
-
 /// Returns the IDs of the selected pushes of a repository, newest first.
 pub async fn search_log(
     db: &Database,
@@ -147,7 +135,6 @@ pub async fn search_log(
     .bind(filter.committed_only)
     .scalars()
     .await
-    .sql_context("searching a repository's pushes")
 }
 
 /// Returns the IDs of the selected pushes, the most recently closed first. Reads only one range of
@@ -161,7 +148,7 @@ pub async fn search_fleet_log(db: &Database, filter: &FleetLogFilter<'_>) -> Res
     }
     let (end_closed_at, end_id) = end;
 
-    let ids = match filter.pusher {
+    match filter.pusher {
         Some(pusher) => {
             db.read(
                 r"/* pushes::search_by_pusher */
@@ -198,8 +185,7 @@ pub async fn search_fleet_log(db: &Database, filter: &FleetLogFilter<'_>) -> Res
             .scalars()
             .await
         }
-    };
-    ids.sql_context("searching the push log")
+    }
 }
 
 /// Returns when the push `before`, which is a page's cursor, was closed.
@@ -214,8 +200,7 @@ async fn closing_time(db: &Database, before: i64) -> Result<Timestamp> {
         )
         .bind(before)
         .optional_scalar()
-        .await
-        .sql_context("searching the push log")?;
+        .await?;
     closed_at.ok_or_else(|| {
         DatabaseError::Rejected(format!(
             "cannot list the pushes before {before}: the log has no such finished push"
@@ -261,8 +246,7 @@ pub async fn read(db: &Database, ids: &[i64], commands: &CommandFilter) -> Resul
         .bind(commands.existing_only)
         .bind(commands.limit)
         .fetch_all()
-        .await
-        .sql_context("reading pushes")?;
+        .await?;
     rows.into_iter().map(decode_row).collect()
 }
 
@@ -321,7 +305,6 @@ pub async fn recent_counts(db: &Database, since: Timestamp) -> Result<RecentPush
         .bind(since)
         .bind(SAMPLE_SIZE)
         .fetch_one()
-        .await
-        .sql_context("counting push outcomes")?;
+        .await?;
     Ok(RecentPushCounts { closed, aborted })
 }

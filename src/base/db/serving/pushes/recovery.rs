@@ -18,8 +18,8 @@ use super::{
 };
 use crate::engine::transaction::{Tx, retry_conflicts};
 use crate::engine::values::Ids;
-use crate::repositories::lock_live;
-use crate::{Database, DatabaseError, Result, SqlContext};
+use crate::repository_lock::lock_live;
+use crate::{Database, DatabaseError, Result};
 
 /// An open push that the caller has taken over.
 #[derive(Debug, Clone)]
@@ -90,7 +90,6 @@ async fn try_take_over(
     own: Option<OwnPush>,
     lease: Duration,
 ) -> Result<Option<ClaimedPush>> {
-    let context = "taking over a push";
     let mut tx = Tx::begin(db).await?;
     let Some(row) = lock_live(&mut tx, repository).await? else {
         return Ok(None);
@@ -114,8 +113,7 @@ async fn try_take_over(
         .bind(own.epoch)
         .bind(Millis::from(MAX_LEASE_DURATION))
         .fetch_optional()
-        .await
-        .sql_context(context)?;
+        .await?;
     let Some(open) = open else { return Ok(None) };
 
     let Some(epoch) = next_epoch(&mut tx, repository, 0).await? else { return Ok(None) };
@@ -132,8 +130,7 @@ async fn try_take_over(
     .bind(owner)
     .bind(Millis::from(lease))
     .execute()
-    .await
-    .sql_context(context)?;
+    .await?;
 
     let Some(state) = locked_state(&mut tx, repository).await? else { return Ok(None) };
     let replicas = state.replicas;
@@ -206,27 +203,6 @@ pub async fn mark_undecided(db: &Database, push: PushHandle, reason: &str) -> Re
         .bind(push.epoch)
         .bind(reason)
         .execute()
-        .await
-        .sql_context("marking a push as unrecoverable")?;
+        .await?;
     Ok(updated == 1)
-}
-
-/// Returns up to `limit` repositories whose open push has an expired lease, earliest expiry first.
-/// Omits removed repositories.
-pub async fn expired(db: &Database, limit: i64) -> Result<Vec<RepositoryId>> {
-    db.read(
-        r"/* pushes::expired */
-          SELECT u.repository_id
-            FROM pushes u
-            JOIN repositories p ON p.id = u.repository_id
-           WHERE u.state = 'open'
-             AND u.lease_until < (SELECT now FROM clock)
-             AND p.removed_at IS NULL
-           ORDER BY u.lease_until
-           LIMIT $1",
-    )
-    .bind(limit)
-    .scalars()
-    .await
-    .sql_context("listing pushes with expired leases")
 }

@@ -10,9 +10,9 @@ use trued_model::storage_limit::GrowthRefusal;
 use trued_model::{MAX_LEASE_DURATION, Millis, Timestamp};
 
 use super::{PushReplica, barrier, turn};
+use crate::engine::query::Query;
 use crate::engine::transaction::Tx;
-use crate::query::Query;
-use crate::{Database, Result, SqlContext};
+use crate::{Database, Result};
 
 /// Returns one row per replica, or one without a fileserver if there is none.
 const STATE: &str = r"/* pushes::state */
@@ -123,8 +123,7 @@ pub async fn replicas(db: &Database, repository: RepositoryId) -> Result<Vec<Pus
 }
 
 async fn fetch(query: Query<'_>, repository: RepositoryId) -> Result<Option<PushState>> {
-    let rows: Vec<StateRow> =
-        query.bind(repository).fetch_all().await.sql_context("reading a repository's state")?;
+    let rows: Vec<StateRow> = query.bind(repository).fetch_all().await?;
     let mut rows = rows.into_iter().map(|row| row.0);
     let Some(mut state) = rows.next() else { return Ok(None) };
     state.replicas.extend(rows.flat_map(|row| row.replicas));

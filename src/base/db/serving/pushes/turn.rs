@@ -9,7 +9,7 @@ use std::time::Duration;
 use trued_model::Millis;
 use trued_model::id::RepositoryId;
 
-use crate::{Database, Result, SqlContext};
+use crate::{Database, Result};
 
 /// Lifetime of a reservation: the longest delay that a router can cause by not using its turn.
 pub(super) const LIFETIME: Duration = Duration::from_millis(500);
@@ -28,8 +28,7 @@ pub async fn reserve(db: &Database, repository: RepositoryId, router: &str) -> R
     .bind(router)
     .bind(Millis::from(LIFETIME))
     .execute()
-    .await
-    .sql_context("reserving the next push")?;
+    .await?;
     Ok(())
 }
 
@@ -44,7 +43,6 @@ pub async fn release(db: &Database, repository: RepositoryId, router: &str) -> R
     .bind(repository)
     .bind(router)
     .execute()
-    .await
-    .sql_context("releasing the next push")?;
+    .await?;
     Ok(())
 }

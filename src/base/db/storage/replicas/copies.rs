@@ -7,15 +7,18 @@ use sqlx::types::Json;
 use trued_model::id::{FileserverId, RepositoryId};
 
 use super::{
-    Checked, Guard, MeasurementRow, ReplicaMeasurement, Requirement, WriteOutcome,
-    lock_and_check_all, lock_counter, raise_voter_counts, update_repository_sizes,
+    MeasurementRow, ReplicaMeasurement, raise_voter_counts, update_repository_sizes,
     write_measurements,
 };
-use crate::engine::batches::{BatchedWrite, Locking, Outcomes};
+use crate::engine::batches::{self, BatchedWrite, Locking, Outcomes};
 use crate::engine::transaction::Tx;
 use crate::engine::values::Ids;
-use crate::removals::clear_inventory_flags;
-use crate::{Database, DatabaseError, Result, SqlContext, prunes};
+use crate::storage::guards::{
+    Checked, Guard, Requirement, WriteOutcome, lock_and_check_all, lock_counter,
+};
+use crate::storage::prunes;
+use crate::storage::removals::clear_inventory_flags;
+use crate::{Database, DatabaseError, Result};
 
 /// Inserts a replica row in state `creating`, or keeps an existing one in that state. The row
 /// tracks the source, so that a later attempt can resume. The fileserver inherits a pending prune
@@ -31,11 +34,11 @@ pub async fn begin_copy(
     epoch: i64,
 ) -> Result<WriteOutcome> {
     let transfer = prunes::Transfer { repository, source, destination: fileserver };
-    db.batches().begin_copy.submit(db, BeginCopy { transfer, epoch }).await?
+    batches::write(db, BeginCopy { transfer, epoch }).await?
 }
 
 #[derive(Debug, Clone)]
-pub(crate) struct BeginCopy {
+struct BeginCopy {
     transfer: prunes::Transfer,
     epoch: i64,
 }
@@ -100,31 +103,18 @@ async fn insert_creating(
     if transfers.is_empty() {
         return Ok(Vec::new());
     }
-    let sql = tx.engine().sql(
-        r"/* replicas::begin_copy, sqlite */
-          INSERT INTO replicas (repository_id, fileserver_id, state, state_since, copied_from)
-          SELECT value->>'repository', value->>'destination', 'creating', (SELECT now FROM clock),
-                 value->>'source'
-            FROM json_each($1)
-           WHERE true
-              ON CONFLICT (repository_id, fileserver_id) DO UPDATE
-             SET copied_from = CASE
-                                 WHEN replicas.state <> 'creating' THEN replicas.copied_from
-                                 ELSE COALESCE(excluded.copied_from, replicas.copied_from)
-                               END
-          RETURNING repository_id, fileserver_id, state",
-        r"/* replicas::begin_copy, postgres */
-          INSERT INTO replicas (repository_id, fileserver_id, state, state_since, copied_from)
-          SELECT t.repository, t.destination, 'creating', (SELECT now FROM clock), t.source
-            FROM jsonb_to_recordset($1) AS t (repository BIGINT, source BIGINT, destination BIGINT)
-              ON CONFLICT (repository_id, fileserver_id) DO UPDATE
-             SET copied_from = CASE
-                                 WHEN replicas.state <> 'creating' THEN replicas.copied_from
-                                 ELSE COALESCE(excluded.copied_from, replicas.copied_from)
-                               END
-          RETURNING repository_id, fileserver_id, state",
-    );
-    tx.query(sql).bind(Json(transfers)).fetch_all().await.sql_context("starting replica creation")
+    let sql = r"/* replicas::begin_copy */
+        INSERT INTO replicas (repository_id, fileserver_id, state, state_since, copied_from)
+        SELECT t.repository, t.destination, 'creating', (SELECT now FROM clock), t.source
+          FROM {ROWS $1 AS t (repository BIGINT, source BIGINT, destination BIGINT)}
+         WHERE true
+            ON CONFLICT (repository_id, fileserver_id) DO UPDATE
+           SET copied_from = CASE
+                               WHEN replicas.state <> 'creating' THEN replicas.copied_from
+                               ELSE COALESCE(excluded.copied_from, replicas.copied_from)
+                             END
+        RETURNING repository_id, fileserver_id, state";
+    tx.query(sql).bind(Json(transfers)).fetch_all().await
 }
 
 /// Marks a new replica as live and verified at `version`, and as in sync if its checksum is the
@@ -132,22 +122,12 @@ async fn insert_creating(
 /// [`WriteOutcome::RepositoryChanged`] if the row is no longer in state `creating` because it was
 /// abandoned.
 ///
+/// Marks the live replica `replaces` as leaving in the same transaction, and only if the new
+/// replica is in sync, so the countable replicas never decrease.
+///
 /// # Errors
 /// Fails if the measurement has no checksum.
 pub async fn finish_copy(
-    db: &Database,
-    repository: RepositoryId,
-    version: i64,
-    epoch: i64,
-    measured: &ReplicaMeasurement,
-) -> Result<WriteOutcome> {
-    finish_move(db, repository, version, epoch, measured, None).await
-}
-
-/// Like [`finish_copy`], but also marks the live replica `replaces` as leaving. This happens in the
-/// same transaction and only if the new replica is in sync, so the countable replicas never
-/// decrease.
-pub async fn finish_move(
     db: &Database,
     repository: RepositoryId,
     version: i64,
@@ -162,11 +142,11 @@ pub async fn finish_move(
     }
     let guard = Guard { repository, epoch, requires: Requirement::Version(version) };
     let copy = FinishCopy { guard, measured: measured.clone(), replaces };
-    db.batches().finish_copy.submit(db, copy).await
+    batches::write(db, copy).await
 }
 
 #[derive(Debug, Clone)]
-pub(crate) struct FinishCopy {
+struct FinishCopy {
     guard: Guard,
     measured: ReplicaMeasurement,
     replaces: Option<FileserverId>,
@@ -244,23 +224,11 @@ async fn mark_leaving(tx: &mut Tx, replicas: &[(RepositoryId, FileserverId)]) ->
     if replicas.is_empty() {
         return Ok(());
     }
-    let sql = tx.engine().sql(
-        r"/* replicas::mark_leaving, sqlite */
-          UPDATE replicas
-             SET state = 'leaving', state_since = (SELECT now FROM clock)
-           WHERE (repository_id, fileserver_id) IN (SELECT value, $2 ->> key FROM json_each($1))
-             AND state = 'live'",
-        r"/* replicas::mark_leaving, postgres */
-          UPDATE replicas
-             SET state = 'leaving', state_since = (SELECT now FROM clock)
-           WHERE repository_id = ANY($1)
-             AND fileserver_id = ($2::BIGINT[])[array_position($1, repository_id)]
-             AND state = 'live'",
-    );
-    tx.query(sql)
-        .bind_pairs(replicas)
-        .execute()
-        .await
-        .sql_context("marking replicas as leaving")?;
+    let sql = r"/* replicas::mark_leaving */
+        UPDATE replicas
+           SET state = 'leaving', state_since = (SELECT now FROM clock)
+         WHERE {PAIR (repository_id, fileserver_id) IN $1, $2}
+           AND state = 'live'";
+    tx.query(sql).bind_pairs(replicas).execute().await?;
     Ok(())
 }

@@ -19,9 +19,12 @@ use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::placement::NewRepository;
 
 use super::import::{self, Import, allocate_id, import_not_found};
-use super::{check_replication_factor, ensure_name_available, lock_live};
-use crate::engine::transaction::{Tx, retry_conflicts};
-use crate::{Database, DatabaseError, Result, SqlContext, bases, lfs};
+use super::{check_replication_factor, ensure_name_available};
+use crate::engine::transaction::{Transactional, Tx, retry_conflicts};
+use crate::repository_lock::lock_live;
+use crate::route_leases::RouteChange;
+use crate::storage::{bases, lfs};
+use crate::{Database, DatabaseError, Result};
 
 /// The longest that a fork may take.
 pub const TIMEOUT: Duration = Duration::from_hours(12);
@@ -67,8 +70,7 @@ pub async fn source_details(
         .bind(source)
         .bind(branch)
         .fetch_optional()
-        .await
-        .sql_context("reading the source of a fork")?;
+        .await?;
     Ok(row.map(|(base, has_lfs_objects)| SourceDetails {
         base: base.map(|Json(spec)| spec),
         has_lfs_objects,
@@ -109,8 +111,7 @@ pub async fn begin(
     .bind(source)
     .bind(source_version)
     .execute()
-    .await
-    .sql_context("planning a fork")?;
+    .await?;
     tx.commit().await?;
     Ok(Some(id))
 }
@@ -162,13 +163,12 @@ pub enum ForkOutcome {
 ///
 /// # Errors
 /// Fails if the fork was abandoned or has fewer replicas than a quorum.
-pub async fn finish(db: &Database, fork: &WrittenFork<'_>) -> Result<ForkOutcome> {
+pub async fn finish(db: &dyn Transactional, fork: &WrittenFork<'_>) -> Result<ForkOutcome> {
     retry_conflicts(|| try_finish(db, fork)).await
 }
 
-async fn try_finish(db: &Database, fork: &WrittenFork<'_>) -> Result<ForkOutcome> {
-    let context = "finishing a fork";
-    let mut tx = Tx::begin(db).await?;
+async fn try_finish(db: &dyn Transactional, fork: &WrittenFork<'_>) -> Result<ForkOutcome> {
+    let mut tx = RouteChange::begin(db, fork.id).await?;
     // Purges take this lock too, so each either finds the fork listed or makes it fail.
     if lock_live(&mut tx, fork.source).await?.is_none() {
         return Ok(ForkOutcome::SourceRemoved);
@@ -183,8 +183,7 @@ async fn try_finish(db: &Database, fork: &WrittenFork<'_>) -> Result<ForkOutcome
         .bind(fork.source)
         .bind(fork.source_version)
         .scalar()
-        .await
-        .sql_context(context)?;
+        .await?;
     if was_pruned {
         return Ok(ForkOutcome::SourceChanged);
     }
@@ -199,8 +198,7 @@ async fn try_finish(db: &Database, fork: &WrittenFork<'_>) -> Result<ForkOutcome
         )
         .bind(fork.id)
         .fetch_optional()
-        .await
-        .sql_context(context)?;
+        .await?;
     let plan = plan.ok_or_else(|| import_not_found(fork.id))?;
     if !is_name_available(&mut tx, &plan.name).await? {
         return Ok(ForkOutcome::NameTaken);
@@ -218,8 +216,7 @@ async fn try_finish(db: &Database, fork: &WrittenFork<'_>) -> Result<ForkOutcome
     .bind(fork.id)
     .bind(fork.source)
     .execute()
-    .await
-    .sql_context(context)?;
+    .await?;
     record_bases(&mut tx, &plan, fork).await?;
     if !lfs::copy_records(&mut tx, fork.source, fork.id, fork.lfs_oids).await? {
         return Ok(ForkOutcome::SourceChanged);
@@ -229,7 +226,6 @@ async fn try_finish(db: &Database, fork: &WrittenFork<'_>) -> Result<ForkOutcome
 }
 
 async fn record_bases(tx: &mut Tx, plan: &Import, fork: &WrittenFork<'_>) -> Result<()> {
-    let context = "recording the base of a fork";
     let links =
         fork.replicas.iter().filter_map(|replica| Some((replica.fileserver, replica.shared?)));
     let links: Vec<_> = links.collect();
@@ -255,8 +251,7 @@ async fn record_bases(tx: &mut Tx, plan: &Import, fork: &WrittenFork<'_>) -> Res
         .bind(fork.branch)
         .bind(fork.id)
         .execute()
-        .await
-        .sql_context(context)?;
+        .await?;
     }
     Ok(())
 }
@@ -278,7 +273,6 @@ pub async fn forget_unused_bases(db: &Database) -> Result<()> {
                          LIMIT 1000)",
     )
     .execute()
-    .await
-    .sql_context("forgetting unused bases")?;
+    .await?;
     Ok(())
 }

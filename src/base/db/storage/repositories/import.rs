@@ -15,9 +15,11 @@ use trued_model::labels::{LabelChange, Labels};
 use trued_model::placement::NewRepository;
 use trued_model::sql::EngineRow;
 
-use super::{check_replication_factor, lock};
-use crate::engine::transaction::{Tx, retry_conflicts};
-use crate::{Database, DatabaseError, Result, SqlContext};
+use super::check_replication_factor;
+use crate::engine::transaction::{Transactional, Tx, retry_conflicts};
+use crate::repository_lock::lock;
+use crate::route_leases::RouteChange;
+use crate::{Database, DatabaseError, Result, webhook_events};
 
 /// An import in progress.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -87,7 +89,6 @@ pub async fn begin_import(
     let NewRepository { object_format, replication_factor, bytes, .. } = *repository;
     let name = repository.name.as_str();
     check_replication_factor(replication_factor)?;
-    let context = "planning an import";
     let mut tx = Tx::begin(db).await?;
 
     // Comes first, because its row lock serializes concurrent imports of one name.
@@ -101,8 +102,7 @@ pub async fn begin_import(
         )
         .bind(name)
         .fetch_optional()
-        .await
-        .sql_context(context)?;
+        .await?;
     if let Some(import) = existing {
         if import.object_format == object_format {
             return add_labels(tx, import, &repository.labels).await;
@@ -127,8 +127,7 @@ pub async fn begin_import(
     .bind(Json(fileservers))
     .bind(Json(&repository.labels))
     .execute()
-    .await
-    .sql_context(context)?;
+    .await?;
     tx.commit().await?;
 
     Ok(Import {
@@ -161,8 +160,7 @@ async fn add_labels(mut tx: Tx, import: Import, added: &Labels) -> Result<Import
     .bind(import.id)
     .bind(Json(&labels))
     .execute()
-    .await
-    .sql_context("labelling an import")?;
+    .await?;
     tx.commit().await?;
     Ok(Import { labels, ..import })
 }
@@ -172,7 +170,6 @@ async fn add_labels(mut tx: Tx, import: Import, added: &Labels) -> Result<Import
 /// A restored or failed-over database does not know the IDs that it forgot, but the clock has moved
 /// past them. See `docs/decisions/0017-repository-ids.md`.
 pub(super) async fn allocate_id(tx: &mut Tx) -> Result<RepositoryId> {
-    let context = "allocating a repository ID";
     // IDs also exceed every known one, because the clock can stall or step back.
     let id: RepositoryId = tx
         .query(
@@ -197,8 +194,7 @@ pub(super) async fn allocate_id(tx: &mut Tx) -> Result<RepositoryId> {
               RETURNING value",
         )
         .scalar()
-        .await
-        .sql_context(context)?;
+        .await?;
 
     // If the ID is ahead of the clock, the origin follows it. Otherwise IDs would be consecutive
     // until the clock caught up, and a restore in that time would repeat them.
@@ -211,8 +207,7 @@ pub(super) async fn allocate_id(tx: &mut Tx) -> Result<RepositoryId> {
     )
     .bind(id)
     .execute()
-    .await
-    .sql_context(context)?;
+    .await?;
     Ok(id)
 }
 
@@ -226,8 +221,7 @@ pub(super) async fn ensure_name_unused(tx: &mut Tx, name: &str) -> Result<()> {
         )
         .bind(name)
         .scalar()
-        .await
-        .sql_context("checking whether a name is taken")?;
+        .await?;
     if taken > 0 {
         Err(DatabaseError::Rejected(format!("repository {name} already exists")))
     } else {
@@ -255,8 +249,7 @@ pub async fn replan_import(
         .bind(id)
         .bind(Json(fileservers))
         .execute()
-        .await
-        .sql_context("updating an import's fileservers")?;
+        .await?;
     if changed != 1 {
         return Err(import_not_found(id));
     }
@@ -278,12 +271,11 @@ pub async fn find_import(db: &Database, id: RepositoryId) -> Result<Option<Impor
     .bind(id)
     .fetch_optional()
     .await
-    .sql_context("reading an import")
 }
 
 /// Abandons an import and leaves a tombstone. The tombstone identifies published replicas as
 /// orphans of the import rather than of a repository that the database lost.
-pub async fn abandon_import(db: &Database, id: RepositoryId) -> Result<()> {
+pub async fn abandon_import(db: &dyn Transactional, id: RepositoryId) -> Result<()> {
     abandon(db, id).await.map(drop)
 }
 
@@ -297,8 +289,7 @@ struct AbandonedImport {
 }
 
 /// Returns whether the import was in progress.
-pub(super) async fn abandon(db: &Database, id: RepositoryId) -> Result<bool> {
-    let context = "abandoning an import";
+pub(super) async fn abandon(db: &dyn Transactional, id: RepositoryId) -> Result<bool> {
     let mut tx = Tx::begin(db).await?;
     let deleted: Option<AbandonedImport> = tx
         .query(
@@ -310,8 +301,7 @@ pub(super) async fn abandon(db: &Database, id: RepositoryId) -> Result<bool> {
         )
         .bind(id)
         .fetch_optional()
-        .await
-        .sql_context(context)?;
+        .await?;
     if let Some(import) = &deleted {
         tx.query(
             r"/* repositories::tombstone_import */
@@ -325,8 +315,7 @@ pub(super) async fn abandon(db: &Database, id: RepositoryId) -> Result<bool> {
         .bind(import.fork_source_id)
         .bind(import.fork_source_version)
         .execute()
-        .await
-        .sql_context(context)?;
+        .await?;
         if import.fork_source_id.is_some() {
             flag_orphans(&mut tx, id, &import.fileserver_ids.0).await?;
         }
@@ -350,8 +339,7 @@ async fn flag_orphans(tx: &mut Tx, id: RepositoryId, fileservers: &[i64]) -> Res
         .bind(id)
         .bind(fileserver)
         .execute()
-        .await
-        .sql_context("flagging the replicas of an abandoned fork")?;
+        .await?;
     }
     Ok(())
 }
@@ -363,7 +351,7 @@ async fn flag_orphans(tx: &mut Tx, id: RepositoryId, fileservers: &[i64]) -> Res
 /// # Errors
 /// Fails if the import does not exist or fewer than a quorum of replicas are given.
 pub async fn finish_import(
-    db: &Database,
+    db: &dyn Transactional,
     id: RepositoryId,
     checksum: &Checksum,
     replica_sizes: &[(FileserverId, ByteSize)],
@@ -373,13 +361,12 @@ pub async fn finish_import(
 }
 
 async fn try_finish(
-    db: &Database,
+    db: &dyn Transactional,
     id: RepositoryId,
     checksum: &Checksum,
     replica_sizes: &BTreeMap<FileserverId, ByteSize>,
 ) -> Result<Repository> {
-    let context = "finishing an import";
-    let mut tx = Tx::begin(db).await?;
+    let mut tx = RouteChange::begin(db, id).await?;
     let row: Option<Import> = tx
         .query(
             r"/* repositories::end_import */
@@ -389,8 +376,7 @@ async fn try_finish(
         )
         .bind(id)
         .fetch_optional()
-        .await
-        .sql_context(context)?;
+        .await?;
     let import = row.ok_or_else(|| import_not_found(id))?;
     let created = create(&mut tx, &import, checksum, replica_sizes).await?;
     tx.commit().await?;
@@ -404,7 +390,6 @@ pub(super) async fn create(
     checksum: &Checksum,
     replica_sizes: &BTreeMap<FileserverId, ByteSize>,
 ) -> Result<Repository> {
-    let context = "finishing an import";
     let id = import.id;
     let needed = quorum(import.replication_factor);
     if replica_sizes.len() < needed as usize {
@@ -435,10 +420,10 @@ pub(super) async fn create(
     .bind(checksum.sum.to_vec())
     .bind(checksum.key)
     .execute()
-    .await
-    .sql_context(context)?;
+    .await?;
     insert_replicas(tx, id, checksum, replica_sizes).await?;
     insert_labels(tx, id, &import.labels).await?;
+    webhook_events::repositories::add_created(tx, id, &import.name).await?;
     lock(tx, id).await?.ok_or_else(|| import_not_found(id))
 }
 
@@ -453,8 +438,7 @@ async fn insert_labels(tx: &mut Tx, id: RepositoryId, labels: &Labels) -> Result
         .bind(key)
         .bind(value)
         .execute()
-        .await
-        .sql_context("labelling a new repository")?;
+        .await?;
     }
     Ok(())
 }
@@ -466,33 +450,23 @@ async fn insert_replicas(
     checksum: &Checksum,
     replica_sizes: &BTreeMap<FileserverId, ByteSize>,
 ) -> Result<()> {
-    let context = "finishing an import";
     let rows: Vec<_> = replica_sizes
         .iter()
         .map(|(fileserver, bytes)| serde_json::json!({ "id": fileserver, "bytes": bytes }))
         .collect();
-    let sql = tx.engine().sql(
-        r"/* repositories::initial_replicas, sqlite */
-          INSERT INTO replicas
-                 (repository_id, fileserver_id, state, version, checksum, checksum_key, in_sync,
-                  bytes, verified_at, state_since)
-          SELECT $1, value->>'id', 'live', 1, $3, $4, TRUE, value->>'bytes', now, now
-            FROM json_each($2), clock",
-        r"/* repositories::initial_replicas, postgres */
-          INSERT INTO replicas
-                 (repository_id, fileserver_id, state, version, checksum, checksum_key, in_sync,
-                  bytes, verified_at, state_since)
-          SELECT $1, h.id, 'live', 1, $3, $4, TRUE, h.bytes, now, now
-            FROM jsonb_to_recordset($2) AS h (id BIGINT, bytes BIGINT), clock",
-    );
+    let sql = r"/* repositories::initial_replicas */
+        INSERT INTO replicas
+               (repository_id, fileserver_id, state, version, checksum, checksum_key, in_sync,
+                bytes, verified_at, state_since)
+        SELECT $1, h.id, 'live', 1, $3, $4, TRUE, h.bytes, now, now
+          FROM {ROWS $2 AS h (id BIGINT, bytes BIGINT)}, clock";
     tx.query(sql)
         .bind(id)
         .bind(Json(&rows))
         .bind(checksum.sum.to_vec())
         .bind(checksum.key)
         .execute()
-        .await
-        .sql_context(context)?;
+        .await?;
 
     tx.query(
         r"/* repositories::clear_flags */
@@ -501,7 +475,6 @@ async fn insert_replicas(
     )
     .bind(id)
     .execute()
-    .await
-    .sql_context(context)?;
+    .await?;
     Ok(())
 }

@@ -3,7 +3,7 @@
 use trued_model::id::RepositoryId;
 
 use super::checked_ids;
-use crate::{Database, Result, SqlContext};
+use crate::{Database, Result};
 
 /// Returns the repository that `id` was forked from, which may no longer exist.
 pub async fn parent_of(db: &Database, id: RepositoryId) -> Result<Option<RepositoryId>> {
@@ -16,8 +16,7 @@ pub async fn parent_of(db: &Database, id: RepositoryId) -> Result<Option<Reposit
         )
         .bind(id)
         .fetch_optional()
-        .await
-        .sql_context("looking up a repository's parent")?;
+        .await?;
     Ok(row.and_then(|(parent,)| parent))
 }
 
@@ -50,22 +49,10 @@ async fn children_of(
     limit: usize,
 ) -> Result<Vec<Descendant>> {
     let parents = checked_ids(parents)?;
-    let sql = db.engine().sql(
-        r"/* repositories::children_of, sqlite */
-          SELECT id, COALESCE(removed_name, name) AS name, removed_at IS NOT NULL AS is_removed
-            FROM repositories
-           WHERE parent_id IN (SELECT value FROM json_each($1)) AND parent_id IS NOT NULL
-           LIMIT $2",
-        r"/* repositories::children_of, postgres */
-          SELECT id, COALESCE(removed_name, name) AS name, removed_at IS NOT NULL AS is_removed
-            FROM repositories
-           WHERE parent_id = ANY($1) AND parent_id IS NOT NULL
-           LIMIT $2",
-    );
-    db.read(sql)
-        .bind(&parents)
-        .bind(i64::try_from(limit).unwrap_or(i64::MAX))
-        .fetch_all()
-        .await
-        .sql_context("listing the forks of repositories")
+    let sql = r"/* repositories::children_of */
+        SELECT id, COALESCE(removed_name, name) AS name, removed_at IS NOT NULL AS is_removed
+          FROM repositories
+         WHERE parent_id {IN $1} AND parent_id IS NOT NULL
+         LIMIT $2";
+    db.read(sql).bind(&parents).bind(i64::try_from(limit).unwrap_or(i64::MAX)).fetch_all().await
 }

@@ -6,7 +6,7 @@ use trued_model::fleet::ObjectFormat;
 use trued_model::id::RepositoryId;
 use trued_model::{ByteSize, Timestamp};
 
-use crate::{Database, Result, SqlContext};
+use crate::{Database, Result};
 
 #[derive(Debug, Clone, PartialEq, Eq, sqlx_macros::FromRow)]
 pub struct RepositorySummary {
@@ -34,7 +34,6 @@ pub async fn summary(db: &Database, id: RepositoryId) -> Result<Option<Repositor
     .bind(id)
     .fetch_optional()
     .await
-    .sql_context("describing a repository")
 }
 
 /// Returns the first repositories whose names are in the range, in bytewise order. Omits removed
@@ -44,31 +43,22 @@ pub async fn summaries(
     names: &Range<String>,
     limit: u32,
 ) -> Result<Vec<RepositorySummary>> {
-    let sql = db.engine().sql(
-        r"/* repositories::summaries, sqlite */
-          SELECT r.id, r.name, r.object_format, r.bytes, r.created_at, r.last_pushed_at,
-                 r.parent_id,
-                 EXISTS (SELECT 1 FROM mirrors m WHERE m.repository_id = r.id) AS is_mirror
-            FROM repositories r
-           WHERE r.name >= $1 AND r.name < $2 AND r.removed_at IS NULL
-           ORDER BY r.name
-           LIMIT $3",
-        r#"/* repositories::summaries, postgres */
-           SELECT r.id, r.name, r.object_format, r.bytes, r.created_at, r.last_pushed_at,
-                  r.parent_id,
-                  EXISTS (SELECT 1 FROM mirrors m WHERE m.repository_id = r.id) AS is_mirror
-             FROM repositories r
-            WHERE r.name COLLATE "C" >= $1 AND r.name COLLATE "C" < $2 AND r.removed_at IS NULL
-            ORDER BY r.name COLLATE "C"
-            LIMIT $3"#,
-    );
+    let sql = r#"/* repositories::summaries */
+        SELECT r.id, r.name, r.object_format, r.bytes, r.created_at, r.last_pushed_at,
+               r.parent_id,
+               EXISTS (SELECT 1 FROM mirrors m WHERE m.repository_id = r.id) AS is_mirror
+          FROM repositories r
+         WHERE r.name {postgres: COLLATE "C"} >= $1
+           AND r.name {postgres: COLLATE "C"} < $2
+           AND r.removed_at IS NULL
+         ORDER BY r.name {postgres: COLLATE "C"}
+         LIMIT $3"#;
     db.read(sql)
         .bind(names.start.as_str())
         .bind(names.end.as_str())
         .bind(i64::from(limit))
         .fetch_all()
         .await
-        .sql_context("listing repositories by name")
 }
 
 /// Returns the direct forks of `parent` whose IDs follow `after`, by ID. Omits removed ones.
@@ -93,5 +83,4 @@ pub async fn fork_summaries(
     .bind(limit)
     .fetch_all()
     .await
-    .sql_context("listing forks")
 }

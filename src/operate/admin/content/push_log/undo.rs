@@ -16,13 +16,14 @@ use trued_api_types::{
     PushUndoResult, UndoOutcome, UndoPushRequest, UndoPushResponse, UndoPushesRequest,
     UndoPushesResponse,
 };
-use trued_db::pushes::{self, CommandFilter, LogFilter, PushRecord};
+use trued_db::report::rows::PushState;
+use trued_db::serving::pushes::{self, CommandFilter, LogFilter, PushRecord};
+use trued_model::audit::AuditAction;
 use trued_model::fleet::Repository;
 use trued_model::humanize::format_count;
 use trued_model::id::RepositoryId;
 use trued_model::operator::Operator;
 use trued_model::push::{RejectReason, UNDO_RETENTION_DAYS, UndoError, UndoOrder, UndoPlan};
-use trued_model::report::PushState;
 use trued_model::wire::push::{RefCommand, RefName};
 
 /// Refs that a message names.
@@ -224,7 +225,7 @@ impl Undo<'_> {
                 "refs": result.as_ref().ok().map(|plan| plan.updates.len()),
                 "error": result.as_ref().err().map(ToString::to_string),
             });
-            change.record("repo.undo", &repository.name, detail).await
+            change.record(AuditAction::RepoUndo, &repository.name, detail).await
         };
         change.unless_dry_run(record).await?;
         result
@@ -265,7 +266,7 @@ fn explain(subject: &str, error: UndoError) -> AdminError {
             .hint("undo the later pushes first, or pass --skip-moved to revert the other refs"),
         UndoError::Invalid(name, reason @ RejectReason::CurrentBranch) => {
             refused(format!("{name}: {reason}"))
-                .hint("point HEAD at another branch with `trued repo set-head`")
+                .hint("point HEAD at another branch with `trued repo set --head`")
         }
         UndoError::Invalid(name, reason) => refused(format!("{name}: {reason}")),
         UndoError::ObjectsGone(names) => refused(format!(

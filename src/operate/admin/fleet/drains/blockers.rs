@@ -1,14 +1,13 @@
 //! Finds what keeps an evacuation from finishing without an operator.
 
 use crate::error::AdminError;
-use crate::monitoring::forecasts;
+use crate::forecasts;
 use crate::state::Admin;
 use trued_api_types::DrainBlocker;
-use trued_db::drains;
+use trued_db::topology::drains;
 use trued_model::finding::FindingState;
 use trued_model::fleet::{Fileserver, Health};
 use trued_model::id::FileserverId;
-use trued_model::step::Step;
 
 /// Maximum number of findings examined for blockers. At most [`MAX_BLOCKERS`] are reported.
 const MAX_FINDINGS_SCANNED: i64 = 500;
@@ -49,7 +48,7 @@ pub(super) async fn repair_obstacles(
         .repairs
         .by_name
         .values()
-        .filter(|repair| repair.is_relocation() || repair.step == Step::SetReplication);
+        .filter(|repair| repair.is_relocation() || repair.step.sets_factor());
     let ignored: Vec<&str> = unrelated.map(|repair| repair.name.as_str()).collect();
 
     let found = admin.snapshot.blockers(&admin.db, id, &ignored, MAX_FINDINGS_SCANNED).await?;

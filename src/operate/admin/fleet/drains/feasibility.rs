@@ -3,8 +3,8 @@
 use crate::error::AdminError;
 use crate::state::Admin;
 use std::collections::BTreeSet;
-use trued_db::drains::EvacuationTotals;
-use trued_db::{fileservers, flows};
+use trued_db::topology::drains::EvacuationTotals;
+use trued_db::topology::{fileservers, flows};
 use trued_model::id::FileserverId;
 use trued_planner::feasibility::{
     self, EvacuationDemand, FeasibleEvacuation, InfeasibleEvacuation,

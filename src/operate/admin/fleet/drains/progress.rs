@@ -1,40 +1,26 @@
 //! Computes how far an evacuation has come and when it will end.
 
-use crate::monitoring::forecasts::Outlook;
-use std::time::Duration;
-use trued_db::drains::Drain;
+use crate::forecasts::Outlook;
+use crate::forecasts::estimate::Forecast;
+use trued_db::topology::drains::Drain;
 use trued_model::Timestamp;
 use trued_model::finding::STALLED_AFTER;
 use trued_model::fleet::Health;
-use trued_model::forecast::{BacklogSample, Forecast, forecast};
-
-/// A drain may move no replica for this long without losing its forecast.
-const MIN_IDLE_TIME: Duration = Duration::from_secs(10);
 
 #[derive(Debug, PartialEq)]
 pub(crate) struct Progress {
     pub(crate) percent: i64,
     /// `None` if there is no rate yet, if all replicas have moved, or if it is stalled or blocked.
-    pub(crate) forecast: Option<Forecast>,
+    pub(crate) seconds_left: Option<i64>,
 }
 
-pub(crate) fn progress(
-    drain: &Drain,
-    samples: &[BacklogSample],
-    outlooks: &[Outlook],
-    now: Timestamp,
-) -> Progress {
+pub(crate) fn progress(drain: &Drain, outlooks: &[Outlook], now: Timestamp) -> Progress {
     let total = drain.replicas.max(drain.left).max(1);
     let percent = (total - drain.left) * 100 / total;
-    Progress { percent, forecast: forecast_end(drain, samples, outlooks, now) }
+    Progress { percent, seconds_left: seconds_left(drain, outlooks, now) }
 }
 
-fn forecast_end(
-    drain: &Drain,
-    samples: &[BacklogSample],
-    outlooks: &[Outlook],
-    now: Timestamp,
-) -> Option<Forecast> {
+fn seconds_left(drain: &Drain, outlooks: &[Outlook], now: Timestamp) -> Option<i64> {
     let goals = || outlooks.iter().filter(|outlook| outlook.serves_drains);
     let is_reachable = drain.lost_at.is_some() || drain.health == Health::Online;
     if drain.left == 0 || !is_reachable || goals().any(|goal| goal.forecast.blocked.is_some()) {
@@ -43,33 +29,27 @@ fn forecast_end(
 
     // The backlog's estimate is the drain's too, if it covers as many findings as replicas are
     // left. It does not while goals are still finding them, or have more than they can count.
-    let estimated = || goals().filter_map(|goal| Some((goal.left, goal_estimate(goal)?)));
-    let slowest = estimated().map(|(_, estimate)| estimate).max_by_key(|goal| goal.remaining);
+    let estimated = || goals().filter_map(|goal| Some((goal.left, goal.forecast.seconds?)));
+    let slowest = estimated().map(|(_, seconds)| seconds).max();
     if estimated().map(|(left, _)| left).sum::<i64>() >= drain.left {
         return slowest;
     }
 
-    // Replicas move in batches, so a long drain has longer pauses.
-    let max_idle = (drain.moved_at.since(drain.since) / 4).clamp(MIN_IDLE_TIME, STALLED_AFTER);
-    if now.since(drain.moved_at) > max_idle {
+    if now.since(drain.moved_at) > STALLED_AFTER {
         return None;
     }
-    let mut estimate = forecast(samples, now, Duration::ZERO)?;
+    let moved = drain.replicas - drain.left;
+    let mut estimate = Forecast::at_rate(drain.left, moved, now.since(drain.since))?;
     for limit in goals().filter_map(|goal| goal.start_limit) {
         estimate = estimate.limited(drain.left, limit);
     }
-    Some(slowest.filter(|goal| goal.remaining > estimate.remaining).unwrap_or(estimate))
-}
-
-fn goal_estimate(goal: &Outlook) -> Option<Forecast> {
-    let remaining = Duration::from_secs(goal.forecast.seconds?.unsigned_abs());
-    Some(Forecast { remaining, per_hour: goal.forecast.per_hour })
+    slowest.max(Some(estimate.seconds))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fleet::drain_history::{DrainHistory, SAMPLE_INTERVAL};
+    use std::time::Duration;
     use trued_model::id::FileserverId;
     use trued_model::rng::Rng;
 
@@ -113,16 +93,16 @@ mod tests {
         let progress = |drain: &Drain| {
             let now = Timestamp::from_secs(61);
             let drain = &Drain { moved_at: now, ..drain.clone() };
-            progress(drain, &DrainHistory::default().samples(drain, now), &[], now)
+            progress(drain, &[], now)
         };
         let halfway = progress(&Drain { left: 100, ..drain() });
         assert_eq!(halfway.percent, 50);
-        assert_eq!(halfway.forecast.unwrap().seconds(), 60);
+        assert_eq!(halfway.seconds_left, Some(60));
         assert_eq!(
             progress(&Drain { left: 200, ..drain() }),
-            Progress { percent: 0, forecast: None }
+            Progress { percent: 0, seconds_left: None }
         );
-        assert_eq!(progress(&drain()), Progress { percent: 100, forecast: None });
+        assert_eq!(progress(&drain()), Progress { percent: 100, seconds_left: None });
     }
 
     #[test]
@@ -130,11 +110,10 @@ mod tests {
         let moving = Drain { replicas: 30, left: 20, ..drain() };
         let likely = |drain: &Drain, outlooks: &[Outlook], millis| {
             let now = Timestamp::from_millis(millis);
-            let samples = DrainHistory::default().samples(drain, now);
-            progress(drain, &samples, outlooks, now).forecast.map(|estimate| estimate.remaining)
+            progress(drain, outlooks, now).seconds_left
         };
-        assert_eq!(likely(&moving, &[], 6_000), Some(Duration::from_secs(10)));
-        assert_eq!(likely(&moving, &[], 16_000), None, "nothing has moved for 11 s");
+        assert_eq!(likely(&moving, &[], 6_000), Some(10));
+        assert_eq!(likely(&moving, &[], 606_000), None, "nothing has moved for ten minutes");
         assert_eq!(likely(&Drain { health: Health::Offline, ..moving.clone() }, &[], 6_000), None);
         let outlook = |blocked: Option<&str>| Outlook {
             forecast: trued_api_types::GoalForecast {
@@ -147,7 +126,7 @@ mod tests {
             throughput_limit: None,
             start_limit: Some(2),
         };
-        assert_eq!(likely(&moving, &[outlook(None)], 6_000), Some(Duration::from_mins(10)));
+        assert_eq!(likely(&moving, &[outlook(None)], 6_000), Some(600));
         assert_eq!(likely(&moving, &[outlook(Some("no space"))], 6_000), None);
     }
 
@@ -167,8 +146,7 @@ mod tests {
                 start_limit: None,
             };
             let now = Timestamp::from_secs(now);
-            let samples = DrainHistory::default().samples(&drain, now);
-            progress(&drain, &samples, &[goal], now).forecast.map(Forecast::seconds)
+            progress(&drain, &[goal], now).seconds_left
         };
         assert_eq!(seconds(20, 55, 6), Some(55));
         assert_eq!(seconds(20, 3, 6), Some(3));
@@ -179,9 +157,8 @@ mod tests {
 
     /// Simulates draining 600 replicas, up to four every ten seconds. Returns each step's forecast
     /// and the end time.
-    fn simulate_drain(seed: u64) -> (Vec<(Timestamp, Forecast)>, Timestamp) {
+    fn simulate_drain(seed: u64) -> (Vec<(Timestamp, i64)>, Timestamp) {
         let rng = Rng::new(seed);
-        let history = DrainHistory::default();
         let mut now = Timestamp::EPOCH;
         let mut left: i64 = 600;
         let mut forecasts = Vec::new();
@@ -190,24 +167,10 @@ mod tests {
             left = (left - (rng.next() % 5).cast_signed()).max(0);
             let drain =
                 Drain { since: Timestamp::EPOCH, replicas: 600, left, moved_at: now, ..drain() };
-            let forecast = progress(&drain, &history.samples(&drain, now), &[], now).forecast;
+            let forecast = progress(&drain, &[], now).seconds_left;
             forecasts.extend(forecast.map(|forecast| (now, forecast)));
         }
         (forecasts, now)
-    }
-
-    #[test]
-    fn restarted_drain_has_no_history() {
-        let history = DrainHistory::default();
-        let interval = |count: u32| Timestamp::EPOCH + SAMPLE_INTERVAL * count;
-        let samples =
-            |since, left, now| history.samples(&Drain { since, left, ..drain() }, now).len();
-        assert_eq!(samples(interval(0), 200, interval(1)), 2);
-        assert_eq!(samples(interval(0), 150, interval(2)), 3);
-        assert_eq!(samples(interval(0), 100, interval(3)), 4);
-        let just_after = interval(3) + Duration::from_millis(1);
-        assert_eq!(samples(interval(0), 100, just_after), 4, "no new sample within the interval");
-        assert_eq!(samples(interval(4), 200, interval(5)), 2);
     }
 
     #[test]
@@ -217,8 +180,8 @@ mod tests {
             let (forecasts, end) = simulate_drain(seed);
             errors.extend(forecasts.iter().map(|(now, forecast)| {
                 let remaining = end.since(*now);
-                let error = forecast.remaining.abs_diff(remaining);
-                error.as_millis() * 100 / remaining.max(SAMPLE_INTERVAL).as_millis()
+                let error = Duration::from_secs(forecast.unsigned_abs()).abs_diff(remaining);
+                error.as_millis() * 100 / remaining.max(Duration::from_mins(2)).as_millis()
             }));
         }
         errors.sort_unstable();

@@ -1,8 +1,8 @@
 //! Tests of rebuilding a database that is behind the disks.
 
 use super::*;
-use trued_db::fileservers;
 use trued_db::scratch::ScratchDatabase;
+use trued_db::topology::fileservers;
 use trued_model::ByteSize;
 use trued_model::checksum::Checksum;
 use trued_model::contents::{EpochsResponse, RemovalMarker, StoredReplica};

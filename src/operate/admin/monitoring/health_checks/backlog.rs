@@ -31,10 +31,11 @@ pub(super) fn repair_failing(inputs: &HealthInputs<'_>) -> Option<Problem> {
     let first = by_goal.keys().next()?;
     let names = summarize_names(by_goal.keys().copied())?;
     let findings = format_count(by_goal.values().sum::<i64>(), "finding");
-    Some(Problem::new(
+    let problem = Problem::new(
         format!("{names}: {FAILING_AFTER} or more attempts failed for {findings}"),
         format!("trued backlog --goal {first}, then trued backlog show ID"),
-    ))
+    );
+    Some(problem.action("retrying"))
 }
 
 pub(super) fn goals_unconfirmed(inputs: &HealthInputs<'_>) -> Option<Problem> {
@@ -103,7 +104,7 @@ pub(super) fn backlog_stalled(inputs: &HealthInputs<'_>) -> Option<Problem> {
 
     let hint = match largest.in_flight {
         0 => "run trued policy show, then check the controller logs",
-        _ => "check that a worker is running; trued attempts shows each attempt's worker and age",
+        _ => "check that a worker is running; trued backlog --attempts shows workers and ages",
     };
     Some(Problem::new(message, hint))
 }

@@ -2,16 +2,18 @@
 //! mount or a credential that the others have, so each reports its own view.
 
 use super::{HealthInputs, Problem, summarize_names};
-use trued_db::components::DependencyErrors;
+use trued_db::access::component_status::dependency_errors::DependencyErrors;
 
 pub(super) fn lfs_store_down(inputs: &HealthInputs<'_>) -> Option<Problem> {
     let message = describe(inputs, "the LFS store", |errors| errors.lfs_store.as_deref())?;
-    Some(Problem::new(message, "restore access to lfs.url; no restart is needed"))
+    let problem = Problem::new(message, "restore access to lfs.url; no restart is needed");
+    Some(problem.impact("these components cannot transfer or back up LFS objects"))
 }
 
 pub(super) fn backup_store_down(inputs: &HealthInputs<'_>) -> Option<Problem> {
     let message = describe(inputs, "the backup store", |errors| errors.backup_store.as_deref())?;
-    Some(Problem::new(message, "restore access to backup.url; no restart is needed"))
+    let problem = Problem::new(message, "restore access to backup.url; no restart is needed");
+    Some(problem.impact("these workers write and verify no backups"))
 }
 
 pub(super) fn redis_down(inputs: &HealthInputs<'_>) -> Option<Problem> {

@@ -1,5 +1,6 @@
 //! Health checks for the disk states that agents report.
 
+use super::redundancy::{outage_impact, restoration};
 use super::{HealthInputs, Problem, is_retired_or_lost, summarize_names};
 use trued_model::fleet::{DiskState, Fileserver, Health};
 use trued_model::humanize::format_size;
@@ -17,9 +18,13 @@ pub(super) fn nearly_full(inputs: &HealthInputs<'_>) -> Option<Problem> {
 
 pub(super) fn full(inputs: &HealthInputs<'_>) -> Option<Problem> {
     let affected = names(&in_state(inputs, DiskState::Full))?;
-    Some(Problem::new(
+    let problem = Problem::new(
         format!("{affected}: the disk is full (no bytes or no inodes left){}", growth(inputs)),
         "free some space or add fileservers; docs/runbook/DISK_FULL.md",
+    );
+    Some(problem.impact(
+        "pushes fail for repositories that have a majority of their replicas there; reads and ref \
+         deletions still work",
     ))
 }
 
@@ -37,10 +42,11 @@ fn growth(inputs: &HealthInputs<'_>) -> String {
 pub(super) fn failing(inputs: &HealthInputs<'_>) -> Option<Problem> {
     let failing = in_state(inputs, DiskState::Failing);
     let cause = failing.first()?.self_test_error.as_deref().unwrap_or("unknown cause");
-    Some(Problem::new(
+    let problem = Problem::new(
         format!("{}: the disk is failing: {cause}", names(&failing)?),
         "check the kernel log, then remount or replace the disk; docs/runbook/DISK_FAILING.md",
-    ))
+    );
+    Some(Problem { impact: outage_impact(inputs), action: restoration(inputs), ..problem })
 }
 
 /// A failing disk makes its fileserver offline. Otherwise an offline fileserver's report is out of

@@ -1,7 +1,8 @@
 //! Health checks for fileservers that are down, replaced, draining or short of capacity.
 
+use super::redundancy::{outage_action, outage_impact};
 use super::{HealthInputs, MAX_NAMES, Problem, goal_raising, offline, summarize_names};
-use trued_db::drains::Drain;
+use trued_db::topology::drains::Drain;
 use trued_model::circuit_breaker::PARTITIONED;
 use trued_model::finding::STALLED_AFTER;
 use trued_model::goal::Severity;
@@ -21,20 +22,22 @@ pub(super) fn fileserver_down(inputs: &HealthInputs<'_>) -> Option<Problem> {
             messages.push(format!("{} reported: {error}", fileserver.name));
         }
     }
-    Some(Problem::new(
+    let problem = Problem::new(
         format_list_with(&messages, MAX_NAMES, "; "),
         format!("run trued fileserver show {}, then check the agent's log", first.name),
-    ))
+    );
+    Some(Problem { impact: outage_impact(inputs), action: outage_action(inputs), ..problem })
 }
 
 pub(super) fn fileserver_empty(inputs: &HealthInputs<'_>) -> Option<Problem> {
     let empty = inputs.fileservers.iter().filter(|fileserver| fileserver.empty_since.is_some());
     let names = summarize_names(empty.map(|fileserver| fileserver.name.as_str()))?;
     let message = format!("{names}: the storage root is not the one that held its replicas");
-    Some(Problem::new(
+    let problem = Problem::new(
         message,
         "check its disks; no replicas are deleted or forgotten in the meantime",
-    ))
+    );
+    Some(Problem { impact: outage_impact(inputs), ..problem })
 }
 
 pub(super) fn controller_partitioned(inputs: &HealthInputs<'_>) -> Option<Problem> {
@@ -50,10 +53,12 @@ pub(super) fn controller_partitioned(inputs: &HealthInputs<'_>) -> Option<Proble
 pub(super) fn keys_outdated(inputs: &HealthInputs<'_>) -> Option<Problem> {
     let (_, error) = inputs.key_errors.first()?;
     let names = summarize_names(inputs.key_errors.iter().map(|(name, _)| name.as_str()))?;
-    Some(Problem::new(
+    let problem = Problem::new(
         format!("cannot update the trusted keys of {names}: {error}"),
         "check the agent's log and disk",
-    ))
+    );
+    let impact = "the agent rejects new components and trusts revoked ones";
+    Some(problem.impact(impact).action("retrying"))
 }
 
 /// Raised when replicas remain, none has moved for ten minutes, and no attempt is working on them.
@@ -77,6 +82,6 @@ pub(super) fn headroom_low(inputs: &HealthInputs<'_>) -> Option<Problem> {
     let fileservers = format_count(status.findings, "fileserver");
     Some(Problem::new(
         format!("not enough spare capacity to lose a zone or rack (affects {fileservers})"),
-        format!("trued goal run {} shows where capacity is missing", status.goal),
+        format!("trued goal evaluate --dry-run {} shows where capacity is missing", status.goal),
     ))
 }

@@ -5,13 +5,11 @@ use crate::state::Admin;
 use chrono::DateTime;
 use std::collections::BTreeMap;
 use std::time::Duration;
-use trued_db::report::backlog::ReadyBacklog;
-use trued_db::report::{self, BacklogCounts, activity, tally};
+use trued_db::report::{self, BacklogCounts, trend};
 use trued_db::{Database, Result};
 use trued_model::exception::Exception;
-use trued_model::finding::STALLED_AFTER;
+use trued_model::finding::FindingState;
 use trued_model::goal::{GoalStatus, Severity};
-use trued_model::step::Step;
 use trued_model::{ByteSize, Timestamp};
 use trued_revisions::Definitions;
 use trued_revisions::pacing::Pacing;
@@ -28,36 +26,22 @@ pub(crate) fn hindrances(definitions: &Definitions, exceptions: &[Exception]) ->
     effects.filter(|effect| definitions.hinders_healing(effect)).map(ToString::to_string).collect()
 }
 
-/// Finds stalled repairs. If none is stalled, only recently finished attempts are queried.
-pub(crate) async fn stalled(
-    db: &Database,
-    backlog: &BacklogCounts,
-    now: Timestamp,
-) -> Result<Vec<StalledRepair>> {
-    let mut idle = Vec::new();
-    for entry in backlog.ready.iter().filter(|ready| now.since(ready.since) > STALLED_AFTER) {
-        if !tally::is_progressing(db, &entry.repair, now - STALLED_AFTER).await? {
-            idle.push(entry);
-        }
-    }
-    if idle.is_empty() {
-        return Ok(Vec::new());
-    }
-
-    let in_flight_by_repair = activity::in_flight(db).await?;
+/// Describes each stalled repair.
+pub(crate) async fn stalled(db: &Database, backlog: &BacklogCounts) -> Result<Vec<StalledRepair>> {
     let mut stalled = Vec::new();
-    for ReadyBacklog { repair, count: ready, since } in idle {
-        let in_flight = in_flight_by_repair
-            .iter()
-            .find(|(name, _)| name == repair)
-            .map_or(0, |(_, count)| *count);
-        let deferral_reason = report::backlog::top_deferral(db, repair).await?;
+    for stalls in backlog.stalls.chunk_by(|a, b| a.repair == b.repair) {
+        let [longest, ..] = stalls else { continue };
+        let count = |state| {
+            let goals = backlog.goals.iter().filter(|entry| entry.repair == longest.repair);
+            goals.filter(|entry| entry.state == state).map(|entry| entry.count).sum()
+        };
+        let deferral = trend::top_deferral(db, &longest.goal).await?;
         stalled.push(StalledRepair {
-            repair: repair.clone(),
-            ready: *ready,
-            since: *since,
-            in_flight,
-            deferral_reason,
+            repair: longest.repair.clone(),
+            ready: count(FindingState::Ready),
+            since: longest.ready_since,
+            in_flight: count(FindingState::Running),
+            deferral_reason: deferral.map(|deferral| deferral.to_string()),
         });
     }
     Ok(stalled)
@@ -96,13 +80,13 @@ pub(crate) async fn lost_lfs_examples(
     let Some(status) = most_findings(goals, codes, Severity::LfsLost) else {
         return Ok(Vec::new());
     };
-    trued_db::lfs::reported_repositories(db, &status.goal, MAX_NAMES).await
+    trued_db::storage::lfs::reported_repositories(db, &status.goal, MAX_NAMES).await
 }
 
 /// Returns the few owners that are the likeliest cause of a full disk.
 pub(crate) async fn growing_owners(db: &Database) -> Result<Vec<(String, ByteSize)>> {
     const MAX_OWNERS: i64 = 3;
-    trued_db::owners::fastest_growing(db, MAX_OWNERS).await
+    trued_db::storage::owners::fastest_growing(db, MAX_OWNERS).await
 }
 
 /// Returns the strict rules that leave no destination for a copy of a last replica.
@@ -119,8 +103,7 @@ pub(crate) async fn confining_rules(admin: &Admin, goals: &[GoalStatus]) -> Resu
 /// Returns the names of the repairs that add a missing replica or update a stale one.
 pub(crate) fn restoring_repairs(admin: &Admin) -> Vec<String> {
     let definitions = admin.definitions.current();
-    let restoring = definitions.repairs.by_name.values().filter(|repair| {
-        matches!(repair.step, Step::Replicate | Step::Resync) && !repair.is_relocation()
-    });
+    let restoring =
+        definitions.repairs.by_name.values().filter(|repair| repair.restores_redundancy());
     restoring.map(|repair| repair.name.clone()).collect()
 }

@@ -4,9 +4,6 @@ use super::{HealthInputs, Problem, summarize_names};
 use crate::reconciliation::goal_status::has_no_data;
 use trued_model::goal::GoalStatus;
 
-/// Number of consecutive failed evaluations after which a goal is stale.
-const STALE_AFTER: i64 = 3;
-
 /// Reports goals that are unknown because their population is empty.
 pub(super) fn goal_no_data(inputs: &HealthInputs<'_>) -> Option<Problem> {
     let no_data = inputs.goals.iter().filter(|status| has_no_data(status));
@@ -19,12 +16,10 @@ pub(super) fn goal_no_data(inputs: &HealthInputs<'_>) -> Option<Problem> {
 }
 
 pub(super) fn goal_stale(inputs: &HealthInputs<'_>) -> Option<Problem> {
-    let failing = || inputs.goals.iter().filter(|status| status.failures >= STALE_AFTER);
-    let unknown = summarize_names(failing().map(|status| status.goal.as_str())).map(|names| {
-        format!(
-            "{names}: unknown for {STALE_AFTER} or more evaluations; its findings are out of date"
-        )
-    });
+    let failing =
+        || inputs.goals.iter().filter(|status| inputs.failing_goals.contains(&status.goal));
+    let unknown = summarize_names(failing().map(|status| status.goal.as_str()))
+        .map(|names| format!("{names}: evaluations keep failing; its findings are out of date"));
     let overdue = summarize_names(inputs.overdue_goals.iter().map(String::as_str)).map(|names| {
         format!("{names}: missed several scheduled evaluations; its state is out of date")
     });

@@ -4,16 +4,15 @@
 use super::HealthInputs;
 use std::collections::BTreeMap;
 use trued_api_types::MutedCode;
+use trued_api_types::mutes::{goal, goal_mute_name};
 use trued_model::exception::Exception;
 use trued_model::goal::{GoalState, Severity};
 use trued_model::humanize::format_count;
 
-pub use trued_api_types::mutes::{UNMET, UNMUTABLE_CODES, goal, goal_mute_name};
-
 /// Returns the active mute of a code or goal warning, without the muted message.
 pub fn find_mute(code: &str, exceptions: &[Exception]) -> Option<MutedCode> {
     let mute = exceptions.iter().find(|entry| entry.muted_code() == Some(code))?;
-    let until = mute.until.filter(|_| !UNMUTABLE_CODES.contains(&code))?;
+    let until = mute.until?;
     Some(MutedCode {
         code: code.to_owned(),
         message: None,

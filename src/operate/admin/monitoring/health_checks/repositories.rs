@@ -3,36 +3,56 @@
 //! Redundancy and availability come from the view `impaired_repositories`, never from a goal: the
 //! edit that stops a goal from healing would also silence its warning.
 
+use super::redundancy::{format_examples, restoration};
 use super::{HealthInputs, Problem, goal_raising, summarize_names};
+use trued_db::report::rows::RepositoryGroup;
 use trued_model::goal::Severity;
 use trued_model::humanize::{format_count, format_number, pluralize};
-use trued_model::report::RepositoryGroup;
 
 pub(super) fn no_replica(inputs: &HealthInputs<'_>) -> Option<Problem> {
-    check_group(&inputs.repositories?.no_replica, "no healthy replica; no replica will be deleted")
+    let group = &inputs.repositories?.no_replica;
+    let problem = check_group(group, "no healthy replica; no replica will be deleted")?;
+    Some(problem.impact(format!("no intact copy of {}", format_examples(group))))
 }
 
 pub(super) fn unavailable(inputs: &HealthInputs<'_>) -> Option<Problem> {
-    check_group(&inputs.repositories?.unavailable, "no reachable, in-sync replica")
+    let counts = inputs.repositories?;
+    let problem = check_group(&counts.unavailable, "no reachable, in-sync replica")?
+        .impact(format!("reads and pushes fail for {}", format_examples(&counts.unavailable)));
+    // Without an intact replica there is none to wait for, and a salvage may be running.
+    if counts.no_replica.count > 0 {
+        return Some(problem);
+    }
+    Some(problem.action("no repair can start until a replica returns"))
 }
 
 pub(super) fn read_only(inputs: &HealthInputs<'_>) -> Option<Problem> {
-    check_group(&inputs.repositories?.read_only, "no write quorum")
+    let group = &inputs.repositories?.read_only;
+    let problem = check_group(group, "no write quorum")?.action(repairs(inputs));
+    Some(problem.impact(format!("pushes fail for {}", format_examples(group))))
 }
 
 pub(super) fn degraded(inputs: &HealthInputs<'_>) -> Option<Problem> {
-    check_group(&inputs.repositories?.under_replicated, "too few healthy replicas")
+    let group = &inputs.repositories?.under_replicated;
+    Some(check_group(group, "too few healthy replicas")?.action(repairs(inputs)))
 }
 
 pub(super) fn last_replica(inputs: &HealthInputs<'_>) -> Option<Problem> {
-    let problem = check_group(&inputs.repositories?.last_replica, "only one healthy replica left")?;
+    let group = &inputs.repositories?.last_replica;
+    let mut problem = check_group(group, "only one healthy replica left")?;
     if let Some(rules) = summarize_names(inputs.confining_rules.iter().map(String::as_str)) {
-        return Some(Problem::new(
+        problem = Problem::new(
             format!("{}; strict placement allows no further copy ({rules})", problem.message),
             "restore or add a fileserver that the rule allows, or relax the rule",
-        ));
+        );
     }
-    Some(problem)
+    let impact = format!("one more failure could lose {}", format_examples(group));
+    Some(problem.impact(impact).action(repairs(inputs)))
+}
+
+/// Promises no repair that is not queued, because that depends on goals that can be edited.
+fn repairs(inputs: &HealthInputs<'_>) -> String {
+    restoration(inputs).unwrap_or_else(|| "no repair is queued".to_owned())
 }
 
 pub(super) fn lfs_lost(inputs: &HealthInputs<'_>) -> Option<Problem> {
@@ -43,7 +63,10 @@ pub(super) fn lfs_lost(inputs: &HealthInputs<'_>) -> Option<Problem> {
     let names = inputs.lost_lfs.join(", ");
     Some(Problem::new(
         format!("{message}: {names}{}", if is_partial { ", …" } else { "" }),
-        format!("run git lfs push --all in a clone; trued goal run {} has details", status.goal),
+        format!(
+            "run git lfs push --all in a clone; trued goal evaluate --dry-run {} has details",
+            status.goal
+        ),
     ))
 }
 
@@ -51,10 +74,11 @@ pub(super) fn database_behind(inputs: &HealthInputs<'_>) -> Option<Problem> {
     let names = summarize_names(inputs.ahead_of_database.iter().map(String::as_str))?;
     let message =
         format!("{names}: a replica is ahead of the database; nothing will be overwritten");
-    Some(Problem::new(
+    let problem = Problem::new(
         message,
-        "the database was rolled back: run trued inventory import --dry-run",
-    ))
+        "the database was rolled back: run trued inventory rebuild --dry-run",
+    );
+    Some(problem.impact(format!("pushes fail for {names}")))
 }
 
 pub(super) fn unknown_repository(inputs: &HealthInputs<'_>) -> Option<Problem> {
@@ -65,7 +89,7 @@ pub(super) fn unknown_repository(inputs: &HealthInputs<'_>) -> Option<Problem> {
     let message = format!("{replicas} of unknown repositories {verb} on {names}");
     Some(Problem::new(
         message,
-        "if the database was rolled back, run trued inventory import; these replicas are never \
+        "if the database was rolled back, run trued inventory rebuild; these replicas are never \
          deleted automatically",
     ))
 }

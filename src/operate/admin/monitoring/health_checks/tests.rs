@@ -4,10 +4,10 @@ use super::gather::is_late;
 use super::{BacklogCounts, report, *};
 use std::sync::LazyLock;
 use std::time::Duration;
+use trued_db::report::rows::RepositoryGroup;
 use trued_model::Millis;
 use trued_model::circuit_breaker::{PARTITIONED, START};
 use trued_model::finding::{FindingState, STALLED_AFTER};
-use trued_model::report::RepositoryGroup;
 
 /// The codes that the built-in goals declare.
 static BUILTIN_CODES: LazyLock<BTreeMap<String, Severity>> = LazyLock::new(|| {
@@ -33,8 +33,6 @@ pub(crate) fn goal(name: &str, state: GoalState, findings: i64) -> GoalStatus {
     }
 }
 
-static NO_ERRORS: BTreeMap<String, String> = BTreeMap::new();
-
 /// Returns counts in which five repositories have no replica and five have only one.
 fn endangered() -> RepositoryCounts {
     let group = RepositoryGroup { count: 5, examples: vec!["a/b".into(), "c".into()] };
@@ -50,34 +48,9 @@ pub(crate) fn facts<'a>(
         goals,
         severities: &BUILTIN_CODES,
         grace: GracePeriods { fileserver: Duration::from_mins(30), rack: Duration::from_hours(1) },
-        backlog,
         repositories: Some(&NO_REPOSITORIES),
-        roles: &[],
-        forecasts: &[],
-        restoring_repairs: &[],
-        key_errors: &[],
-        fileservers: &[],
-        in_maintenance: &[],
-        drains: &[],
         breakers,
-        unknown_replicas: &[],
-        ahead_of_database: &[],
-        lost_lfs: &[],
-        confining_rules: &[],
-        growing_owners: &[],
-        recent_pushes: RecentPushCounts::default(),
-        failures: &[],
-        saturated: &[],
-        stalled: &[],
-        overdue_goals: &[],
-        definition_errors: &NO_ERRORS,
-        unapplied_edit: None,
-        database_error: None,
-        redis_error: None,
-        dependency_errors: &[],
-        exceptions: &[],
-        hindrances: &[],
-        now: Timestamp::EPOCH,
+        ..HealthInputs::empty(backlog)
     }
 }
 
@@ -105,9 +78,12 @@ fn stale_goal_is_warning() {
     let twice = GoalStatus { failures: 2, ..goal("a", GoalState::Unknown, 0) };
     assert!(
         report(&facts(&[twice], &empty_backlog, &[])).codes.is_empty(),
-        "stale only after three consecutive failures"
+        "the view decides which goals keep failing"
     );
-    let warn = report(&facts(&[stale], &empty_backlog, &[]));
+    let warn = report(&HealthInputs {
+        failing_goals: &["a".to_owned()],
+        ..facts(&[stale], &empty_backlog, &[])
+    });
     assert_eq!(warn.level, HealthLevel::Warning);
     assert_eq!(warn.codes, ["GOAL_STALE"]);
     assert!(warn.details[0].hint.starts_with("timed out; trued goal show a"), "{:?}", warn.details);
@@ -290,8 +266,12 @@ fn unknown_replicas_raise_warning() {
 fn every_code_has_runbook_page() {
     let runbook =
         std::path::Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../../..")).join("docs/runbook");
-    for code in ALL {
-        let text = std::fs::read_to_string(runbook.join(format!("{code}.md"))).expect(code);
+    let index = std::fs::read_to_string(runbook.join("README.md")).unwrap();
+    let unmutable = index.lines().find(|line| line.ends_with("cannot be muted.")).unwrap();
+    for code in HealthCode::ALL {
+        assert!(index.contains(&format!("- [{code}]({code}.md)")), "{code} is not listed");
+        assert_ne!(unmutable.contains(code.as_str()), code.properties().can_be_muted, "{code}");
+        let text = std::fs::read_to_string(runbook.join(format!("{code}.md"))).unwrap();
         for heading in ["## What it means", "## What to look at", "## What to do"] {
             assert!(text.contains(heading), "{code} has no section {heading:?}");
         }
@@ -469,7 +449,6 @@ fn routine_work_warns_when_it_keeps_failing_or_is_stuck() {
         let goal = "backups-current".to_owned();
         let repair = "back-up".to_owned();
         let backlog = BacklogCounts {
-            states: vec![(state, 5)],
             goals: vec![trued_db::report::GoalBacklog { goal, repair, state, count: 5, failing }],
             ..BacklogCounts::default()
         };
@@ -508,7 +487,7 @@ fn low_headroom_is_a_mutable_warning() {
     let message = "not enough spare capacity to lose a zone or rack (affects 12 fileservers)";
     assert_eq!(low.details[0].message, message);
     assert!(health(0).codes.is_empty());
-    assert!(!super::muted::UNMUTABLE_CODES.contains(&"HEADROOM_LOW"));
+    assert!(HealthCode::HeadroomLow.properties().can_be_muted);
 }
 
 #[test]
@@ -541,7 +520,10 @@ fn file_in_force_that_cannot_be_parsed_is_a_warning() {
 #[test]
 fn hint_for_stale_goal_starts_with_its_error() {
     let none = BacklogCounts::default();
-    let health = |goals: &[GoalStatus]| report(&facts(goals, &none, &[])).details.remove(0);
+    let health = |goals: &[GoalStatus]| {
+        let failing_goals = &["a".to_owned()];
+        report(&HealthInputs { failing_goals, ..facts(goals, &none, &[]) }).details.remove(0)
+    };
     let late = GoalStatus {
         failures: 3,
         error: Some("timed out".into()),

@@ -8,7 +8,10 @@ use trued_db::scratch::ScratchDatabase;
 fn scrape_fails_after_one_minute_of_errors() {
     let mut sample_state = SampleState::default();
     let failed = || {
-        Err::<(), _>(DatabaseError::Sql { context: "reading", source: sqlx::Error::PoolTimedOut })
+        Err::<(), _>(DatabaseError::Sql {
+            context: "reading".into(),
+            source: sqlx::Error::PoolTimedOut,
+        })
     };
     let at = Timestamp::from_millis;
     for now in [at(5), at(60_004)] {

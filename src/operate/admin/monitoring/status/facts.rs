@@ -1,27 +1,30 @@
 //! The queries behind the fleet status, in three groups that run concurrently.
 
-use crate::UnappliedEdit;
-use crate::monitoring::forecasts::{self, Outlook};
+use crate::forecasts::{self, Outlook};
 use crate::monitoring::health_checks::{
     FAILURE_REPORT_WINDOW, KEY_ERROR_WINDOW, PUSH_FAILURE_WINDOW, SATURATION_WINDOW, StalledRepair,
     gather,
 };
-use crate::monitoring::liveness;
 use crate::state::Admin;
+use crate::{UnappliedEdit, liveness};
 use std::collections::BTreeMap;
 use trued_api_types::ComponentStatus;
-use trued_db::drains::{self, Drain};
-use trued_db::pushes::{self, RecentPushCounts};
+use trued_db::Result;
+use trued_db::access::component_status::{key_updates, request_failures, saturation};
+use trued_db::reconcile::{circuit_breakers, goals};
 use trued_db::report::BacklogCounts;
-use trued_db::{Result, circuit_breakers, components, goals, inventory};
+use trued_db::report::rows::RepositoryCounts;
+use trued_db::serving::pushes::{self, RecentPushCounts};
+use trued_db::storage::inventory;
+use trued_db::topology::drains::{self, Drain};
 use trued_model::Timestamp;
 use trued_model::circuit_breaker::CircuitBreaker;
 use trued_model::exception::Exception;
 use trued_model::goal::GoalStatus;
-use trued_model::report::RepositoryCounts;
 
 pub(super) struct GoalFacts {
     pub(super) states: Vec<GoalStatus>,
+    pub(super) failing: Vec<String>,
     pub(super) overdue: Vec<String>,
     pub(super) outlooks: Vec<Outlook>,
     pub(super) unapplied_edit: Option<UnappliedEdit>,
@@ -31,6 +34,7 @@ impl GoalFacts {
     pub(super) async fn read(admin: &Admin, now: Timestamp) -> Result<Self> {
         let states = goals::states(&admin.db).await?;
         Ok(Self {
+            failing: goals::failing(&admin.db).await?,
             overdue: gather::overdue_goals(admin, &states, now),
             outlooks: forecasts::outlooks(admin, now).await?,
             unapplied_edit: admin.unapplied_edit(),
@@ -54,7 +58,7 @@ pub(super) struct ControlFacts {
 impl ControlFacts {
     pub(super) async fn read(admin: &Admin, now: Timestamp) -> Result<Self> {
         let db = &admin.db;
-        let mut saturated = components::saturated(db, now - SATURATION_WINDOW).await?;
+        let mut saturated = saturation::since(db, now - SATURATION_WINDOW).await?;
         if let Some(warning) = db.backpressure().warning() {
             saturated.push(("database".to_owned(), warning.to_owned()));
         }
@@ -64,7 +68,7 @@ impl ControlFacts {
             drains: drains::all(db).await?,
             exceptions: crate::exceptions::current(admin).await?,
             components: liveness::components(admin, now).await?,
-            key_errors: components::key_errors(db, now - KEY_ERROR_WINDOW).await?,
+            key_errors: key_updates::failed_since(db, now - KEY_ERROR_WINDOW).await?,
             saturated,
         })
     }
@@ -93,8 +97,8 @@ impl RepositoryFacts {
             unknown: inventory::count_unknown(db).await?,
             ahead: pushes::repositories_ahead_of_database(db).await?,
             recent_pushes: pushes::recent_counts(db, now - PUSH_FAILURE_WINDOW).await?,
-            failures: components::failures(db, now - FAILURE_REPORT_WINDOW).await?,
-            stalled: gather::stalled(db, backlog, now).await?,
+            failures: request_failures::since(db, now - FAILURE_REPORT_WINDOW).await?,
+            stalled: gather::stalled(db, backlog).await?,
         })
     }
 }

@@ -1,7 +1,7 @@
 //! Builds the individual sections of the fleet status.
 
 use crate::fleet::drains::progress::{Progress, progress};
-use crate::monitoring::forecasts::Outlook;
+use crate::forecasts::Outlook;
 use crate::state::Admin;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,16 +10,14 @@ use trued_api_types::{
     TrafficSummary,
 };
 use trued_db::Database;
-use trued_db::drains::Drain;
+use trued_db::report::rows::{TrafficGroup, TrafficSort};
 use trued_db::report::traffic::{self, TrafficFilter};
 use trued_db::report::{BacklogCounts, tally};
+use trued_db::topology::drains::Drain;
 use trued_model::circuit_breaker::CircuitBreaker;
 use trued_model::finding::FindingState;
 use trued_model::fleet::{Fileserver, Health};
-use trued_model::forecast::Forecast;
 use trued_model::goal::Severity;
-use trued_model::humanize::percent;
-use trued_model::report::{TrafficGroup, TrafficSort};
 use trued_model::{Millis, Timestamp};
 
 const MINUTE: Duration = Duration::from_mins(1);
@@ -30,7 +28,7 @@ pub(super) fn capacity(fileservers: &[&Fileserver]) -> CapacitySummary {
         sum.total += server.capacity;
         sum.used += server.disk_used;
         sum.free += server.disk_free;
-        let utilization = percent(server.disk_used.as_i64(), server.capacity.as_i64());
+        let utilization = server.disk_used.percent_of(server.capacity);
         sum.max_utilization = sum.max_utilization.max(utilization);
     }
     sum
@@ -68,19 +66,13 @@ pub(super) fn backpressure(admin: &Admin) -> Option<BackpressureStatus> {
     })
 }
 
-pub(super) fn drain_summary(
-    admin: &Admin,
-    drain: &Drain,
-    outlooks: &[Outlook],
-    now: Timestamp,
-) -> DrainSummary {
-    let samples = admin.drain_history.samples(drain, now);
-    let Progress { percent, forecast } = progress(drain, &samples, outlooks, now);
+pub(super) fn drain_summary(drain: &Drain, outlooks: &[Outlook], now: Timestamp) -> DrainSummary {
+    let Progress { percent, seconds_left } = progress(drain, outlooks, now);
     DrainSummary {
         name: drain.name.clone(),
         percent,
         left: drain.left,
-        seconds_left: forecast.map(Forecast::seconds),
+        seconds_left,
         processes: drain.processes,
         lost: drain.lost_at.is_some(),
     }
@@ -126,9 +118,15 @@ mod tests {
     // The reported total includes every open finding.
     #[test]
     fn backlog_total_includes_all_states() {
-        let states: Vec<_> =
-            FindingState::ALL.iter().copied().zip([1, 20, 300, 4_000, 50_000]).collect();
-        let counts = BacklogCounts { states, ..BacklogCounts::default() };
+        let entry = |(&state, count)| trued_db::report::GoalBacklog {
+            goal: "g".into(),
+            repair: "r".into(),
+            state,
+            count,
+            failing: 0,
+        };
+        let goals = FindingState::ALL.iter().zip([1, 20, 300, 4_000, 50_000]).map(entry).collect();
+        let counts = BacklogCounts { goals, ..BacklogCounts::default() };
         let summary = backlog_summary(&counts, &BTreeMap::new(), Timestamp::EPOCH);
         assert_eq!(summary.total, 54_321);
         assert_eq!(

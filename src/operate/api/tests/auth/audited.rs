@@ -6,7 +6,7 @@ use crate::tests::dry_runs;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use trued_api_types::operation::Method;
-use trued_db::{attempts, circuit_breakers, findings};
+use trued_db::reconcile::{attempts, circuit_breakers, findings};
 use trued_model::attempt::Plan;
 use trued_model::checksum::RefTarget;
 use trued_model::circuit_breaker::{BreakerObservation, PARTITIONED};
@@ -19,8 +19,10 @@ const REASON: &str = "because";
 
 /// Non-`GET` routes that change nothing: they check, preview, compare or trigger an early
 /// evaluation. An LFS upload only adds content, and is part of an import or restore that is
-/// audited. A fork needs agents, so `tests/it/commands.rs` checks its entry.
-const UNAUDITED_ROUTES: [&str; 9] = [
+/// audited. Forks and imports need agents, so `tests/it/commands.rs` checks their entries.
+const UNAUDITED_ROUTES: [&str; 11] = [
+    "/inventory/verify",
+    "/repositories/{name}/import",
     "/repositories/{name}/forks",
     "/repositories/{name}/lfs-objects",
     "/repositories/{name}/lfs-objects/missing",
@@ -117,9 +119,9 @@ async fn change_fileservers(checker: &mut AuditChecker) {
 
 /// Commits a push that changes nothing.
 pub(super) async fn record_push(fixture: &ApiFixture, repository: RepositoryId) {
-    use trued_db::pushes::{self, OpenOutcome, OpenPushRequest, PushEntry, PushHandle};
+    use trued_db::serving::pushes::{self, OpenOutcome, OpenPushRequest, PushEntry, PushHandle};
     let db = &fixture.api.admin.db;
-    let row = trued_db::repositories::by_id(db, repository).await.unwrap().unwrap();
+    let row = trued_db::storage::repositories::by_id(db, repository).await.unwrap().unwrap();
     let replicas = pushes::replicas(db, repository).await.unwrap();
     let ready: Vec<_> = replicas.iter().map(|replica| replica.id).collect();
     let created = RefCommand {
@@ -153,7 +155,7 @@ async fn change_repositories(checker: &mut AuditChecker) {
     let goals = [checker.fixture.parse("checked", text), checker.fixture.parse("pruned", &purging)];
     let admin = &mut checker.fixture.api.admin;
     admin.definitions = fixed_goals(&goals.each_ref());
-    trued_db::backups::publish_store(&admin.db, Some("/backups")).await.unwrap();
+    trued_db::storage::backups::publish_store(&admin.db, Some("/backups")).await.unwrap();
     checker.change("POST", "/repositories/{name}/backup", "a", json!({ "reason": REASON })).await;
     checker.change("POST", "/repositories/{name}/scrub", "a", json!({ "reason": REASON })).await;
     let payload = json!({ "reason": REASON });
@@ -161,9 +163,14 @@ async fn change_repositories(checker: &mut AuditChecker) {
     let (_, details) = checker.fixture.send("GET", "/api/v1/repositories/a", None).await;
     let id = RepositoryId(details["id"].as_i64().unwrap());
     let oid = "a".repeat(64);
-    trued_db::lfs::record_stored(&checker.fixture.api.admin.db, id, &oid, ByteSize::new(1))
-        .await
-        .unwrap();
+    trued_db::storage::lfs::record_stored(
+        &checker.fixture.api.admin.db,
+        id,
+        &oid,
+        ByteSize::new(1),
+    )
+    .await
+    .unwrap();
     let payload = json!({ "oids": [oid], "reason": REASON });
     checker.change("POST", "/repositories/{name}/purge-lfs", "a", payload).await;
     let payload = json!({ "replication_factor": 3, "reason": REASON });
@@ -219,16 +226,8 @@ async fn change_mirrors(checker: &mut AuditChecker) {
 }
 
 async fn change_imports(checker: &mut AuditChecker) {
-    let payload = json!({
-        "name": "e", "object_format": "sha1", "replication_factor": 3,
-        "bytes": 10, "client_key": CLIENT_KEY,
-    });
-    let plan = checker.change("POST", "/imports", "", payload).await;
-    checker.change("POST", "/imports/{id}/abandon", &plan["id"].to_string(), json!({})).await;
-    let plan = checker.fixture.plan("f").await;
-    let mut payload = ApiFixture::receipts(&plan, &[7, 7, 7]);
-    payload["reason"] = json!(REASON);
-    checker.change("POST", "/imports/{id}/finish", &plan.id.to_string(), payload).await;
+    let id = checker.fixture.begin_import("e").await.id.to_string();
+    checker.change("POST", "/imports/{id}/abandon", &id, json!({})).await;
 }
 
 async fn change_goals(checker: &mut AuditChecker) {
@@ -285,7 +284,7 @@ async fn change_backlog(checker: &mut AuditChecker) {
     let db = &checker.fixture.api.admin.db;
     let repository = RepositoryId(101);
     findings::promote_due(db, 10).await.unwrap();
-    let finding = findings::for_repository(db, repository).await.unwrap().remove(0);
+    let finding = trued_db::testing::findings_of(db, repository).await.unwrap().remove(0);
     let plan = Plan {
         step: Step::Replicate,
         repository_id: Some(repository),
@@ -300,8 +299,7 @@ async fn change_backlog(checker: &mut AuditChecker) {
         moved_from: None,
         program: None,
     };
-    let attempt = attempts::enqueue(db, &[(finding, plan)]).await.unwrap()[0].0.to_string();
-    checker.change("POST", "/attempts/{id}/cancel", &attempt, json!({ "reason": REASON })).await;
+    attempts::enqueue(db, &[(finding, plan)]).await.unwrap();
     checker.change("POST", "/backlog/bump", "", chosen.clone()).await;
     checker.change("POST", "/backlog/cancel", "", chosen).await;
 }
@@ -321,24 +319,24 @@ async fn change_components_and_tokens(checker: &mut AuditChecker) {
         .change("POST", "/tokens", "", json!({ "name": "ann", "role": "viewer", "reason": REASON }))
         .await;
     checker.change("POST", "/tokens/{name}/revoke", "ann", json!({ "reason": REASON })).await;
-    let payload = json!({ "name": "ci", "read": ["**"], "reason": REASON });
-    checker.change("POST", "/git-tokens", "", payload).await;
-    checker.change("POST", "/git-tokens/{name}/revoke", "ci", json!({ "reason": REASON })).await;
+    let payload = json!({ "name": "ci", "kind": "git", "read": ["**"], "reason": REASON });
+    checker.change("POST", "/tokens", "", payload).await;
+    checker.change("POST", "/tokens/{name}/revoke", "ci", json!({ "reason": REASON })).await;
     let controller = component("c-join", Role::Controller, 78);
     components::add(&checker.fixture.api.admin.db, &controller).await.unwrap();
-    let payload =
-        json!({ "name": "r4", "role": "agent", "max_uses": 1, "ttl_ms": 60_000, "reason": REASON });
-    checker.change("POST", "/join-tokens", "", payload).await;
-    checker.change("POST", "/join-tokens/{name}/revoke", "r4", json!({ "reason": REASON })).await;
+    let payload = json!({ "name": "r4", "kind": "join", "role": "agent", "reason": REASON });
+    checker.change("POST", "/tokens", "", payload).await;
+    checker.change("POST", "/tokens/{name}/revoke", "r4", json!({ "reason": REASON })).await;
     let key = super::SSH_KEY;
     let payload = json!({ "user": "ann", "public_key": key, "read": ["**"], "reason": REASON });
     checker.change("POST", "/ssh-keys", "", payload).await;
     let payload = json!({ "fingerprint": super::SSH_FINGERPRINT, "reason": REASON });
     checker.change("POST", "/ssh-keys/remove", "", payload).await;
     let push = trued_model::event::FleetEventKind::Push;
-    trued_db::webhook_events::subscribe(&checker.fixture.api.admin.db, "ci", push, None)
-        .await
-        .unwrap();
+    let min_severity = trued_model::goal::Severity::Low;
+    let filter = trued_model::event::GoalFilter { goals: Vec::new(), min_severity };
+    let db = &checker.fixture.api.admin.db;
+    trued_db::webhook_events::subscriptions::subscribe(db, "ci", &[push], &filter).await.unwrap();
     let payload = json!({ "name": "ci", "reason": REASON });
     checker.change("POST", "/webhooks/unsubscribe", "", payload).await;
 }
@@ -350,7 +348,7 @@ async fn every_mutating_route_is_audited() {
     dry_runs::seed_fleet(&mut fixture).await;
     let mut checker = AuditChecker { fixture, last: 0, covered: BTreeSet::new() };
     let latest = checker.latest().await;
-    checker.last = latest["id"].as_i64().unwrap();
+    checker.last = latest["id"].as_i64().unwrap_or(0);
     change_imports(&mut checker).await;
     change_repositories(&mut checker).await;
     change_mirrors(&mut checker).await;

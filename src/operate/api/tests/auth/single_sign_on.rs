@@ -48,12 +48,12 @@ async fn claims_decide_the_role_and_a_refused_user_is_not_local() {
 
     let admin = token("sre", "ui");
     let headers = [("x-assertion", admin.as_str()), ("content-type", "application/json")];
-    let payload = json!({ "name": "ci", "admin": ["team/*"] }).to_string();
-    let created = fixture.send_remote("POST", "/api/v1/git-tokens", &headers, &payload).await;
+    let payload = json!({ "name": "ci", "kind": "git", "admin": ["team/*"] }).to_string();
+    let created = fixture.send_remote("POST", "/api/v1/tokens", &headers, &payload).await;
     assert_eq!(created.status(), StatusCode::OK);
-    let (_, list) = fixture.send("GET", "/api/v1/git-tokens", None).await;
+    let (_, list) = fixture.send("GET", "/api/v1/tokens", None).await;
     assert_eq!(list["tokens"][0]["created_by"], "sre@example.com");
-    assert_eq!(list["tokens"][0]["admin"], json!(["team/*"]));
+    assert_eq!(list["tokens"][0]["scope"]["admin"], json!(["team/*"]));
 
     // The CSRF token of local users and API tokens is of no use for this user.
     let shared = crate::auth::csrf::derive_token(&fixture.api.admin.checksum_key.secret);

@@ -4,8 +4,8 @@ use super::{Chart, Series, Shape, Unit, describe_requests, per_step};
 use trued_admin::monitoring::trends::{Timed, Trends};
 use trued_model::Millis;
 use trued_model::humanize::format_number;
+use trued_model::request_counts::RequestCounts;
 use trued_model::traffic::TrafficTotals;
-use trued_model::trend::RequestCounts;
 
 const NO_REQUESTS: &str = "No requests";
 

@@ -2,10 +2,10 @@
 
 use super::{Chart, Series, Shape, Unit, describe_requests, per_step};
 use trued_admin::monitoring::trends::Timed;
-use trued_db::fileserver_minutes::FileserverMinute;
+use trued_api_types::Period;
+use trued_db::topology::fileserver_minutes::FileserverMinute;
 use trued_model::humanize::{format_duration, format_number, format_size, percent};
 use trued_model::traffic::TrafficTotals;
-use trued_model::trend::Period;
 
 const NO_HEARTBEAT: &str = "No heartbeat";
 

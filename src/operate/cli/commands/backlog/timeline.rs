@@ -4,8 +4,8 @@ use crate::output::{counted, format_duration, format_timestamp, single_line};
 use crate::remedy::status_with_hint;
 use std::fmt::Write as _;
 use trued_api_types::FindingDetails;
+use trued_db::report::rows::{AttemptRow, BacklogRow, ClosedFindingRow};
 use trued_model::Timestamp;
-use trued_model::report::{AttemptRow, BacklogRow, ClosedFindingRow};
 
 pub fn render(finding: &FindingDetails) -> String {
     let mut text = match (&finding.open, &finding.closed) {

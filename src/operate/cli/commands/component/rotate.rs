@@ -12,14 +12,12 @@ use anyhow::Context as _;
 use clap::Args;
 use std::fs::File;
 use std::path::{Path, PathBuf};
-use trued_admin::access::components::rotate_in;
+use trued_admin::access::components::rotate;
 use trued_api_types::{ChangeResponse, FleetMembership, RotateKey, RotateKeyRequest};
 use trued_db::Database;
-use trued_db::fleet::FleetIdentity;
 use trued_model::grant::{Component, Credentials, Role};
 use trued_model::operator::Operator;
 use trued_server::credentials::{self, KeyPair};
-use trued_server::database;
 
 #[derive(Debug, Args)]
 pub struct RotateArgs {
@@ -41,12 +39,7 @@ pub struct RotateArgs {
 pub(super) async fn run(global: &GlobalArgs, args: RotateArgs) -> anyhow::Result<Exit> {
     let RotateArgs { name, credentials: path, revoke_old, database_url, change } = args;
     let name = name.as_str();
-    let direct = match database_url {
-        Some(url) => {
-            Some(database::open_current(&settings::database_url(global, Some(&url))?).await?)
-        }
-        None => None,
-    };
+    let direct = settings::direct_database(global, database_url.as_deref()).await?;
 
     // Replace the target of a symbolic link, not the link.
     let path = path.canonicalize().or_else(|_| std::path::absolute(&path))?;
@@ -82,14 +75,14 @@ pub(super) async fn run(global: &GlobalArgs, args: RotateArgs) -> anyhow::Result
 /// Sends the request to the API, or applies it to the `direct` database.
 async fn register(
     global: &GlobalArgs,
-    direct: Option<&(Database, FleetIdentity)>,
+    direct: Option<&Database>,
     name: &str,
     request: &RotateKeyRequest,
 ) -> anyhow::Result<FleetMembership> {
-    let Some((db, FleetIdentity { fleet_id, checksum_key, .. })) = direct else {
+    let Some(db) = direct else {
         return ApiClient::new(global)?.call_with(RotateKey::new(name), request).await;
     };
-    Ok(rotate_in(db, fleet_id, checksum_key, Operator::LOCAL, name, request).await?)
+    Ok(rotate(db, Operator::local(), name.to_owned(), request.clone()).await?)
 }
 
 /// Waits for other rotations in the file's directory, which could overwrite a registered key.

@@ -1,11 +1,12 @@
-//! `trued goal check`: parses a goal, prepares and plans its query on the real engine, and lints
-//! it.
+//! `trued goal check`: parses goals and repairs, plans each query on the real engine, and lints it.
 
-use super::files;
+use super::files::{self, RepairFile};
+use super::fixtures;
 use crate::args::{GlobalArgs, OutputFormat};
 use crate::client::ApiClient;
 use crate::failure::{CliError, Exit};
 use crate::{output, settings};
+use clap::Args;
 use serde::Serialize;
 use std::path::{Path, PathBuf};
 use trued_admin::reconciliation::goals::check_response;
@@ -16,23 +17,93 @@ use trued_goals::lint::RULES;
 use trued_model::goal_check::LintWarning;
 use trued_server::{database, goal_evaluator};
 
+#[derive(Debug, Args)]
+pub struct CheckArgs {
+    /// Goal names, goal files or repair files.
+    #[arg(value_name = "NAME|FILE")]
+    files: Vec<PathBuf>,
+    /// Check goals on a scratch database, and run the cases in tests/NAME.toml beside each.
+    #[arg(long, conflicts_with_all = ["database_url", "lint_rules"])]
+    fixtures: bool,
+    /// Also run the fixtures on this PostgreSQL server, as a role that can create databases.
+    /// Defaults to `TRUED_TEST_POSTGRES_URL`.
+    #[arg(long, value_name = "URL", requires = "fixtures", conflicts_with = "database_url")]
+    postgres: Option<String>,
+    /// Check directly on this database, bypassing the API.
+    #[arg(long, value_name = "URL")]
+    database_url: Option<String>,
+    /// List the lint rules instead, with ID, rationale and fix.
+    #[arg(long, conflicts_with = "files")]
+    lint_rules: bool,
+}
+
 #[derive(Serialize)]
-struct GoalCheckOutcome {
+struct FileOutcome {
     file: String,
     valid: bool,
-    /// Whether this is a built-in goal.
-    builtin: bool,
     #[serde(flatten)]
-    checked: CheckGoalResponse,
+    details: Details,
+}
+
+#[derive(Serialize)]
+#[serde(untagged)]
+enum Details {
+    Goal {
+        builtin: bool,
+        #[serde(flatten)]
+        checked: CheckGoalResponse,
+    },
+    Repair {
+        problem: Option<String>,
+    },
+}
+
+pub async fn run(global: &GlobalArgs, args: CheckArgs) -> anyhow::Result<Exit> {
+    if args.lint_rules {
+        return list_rules(global);
+    }
+    if args.fixtures {
+        let postgres = args.postgres.or_else(|| std::env::var("TRUED_TEST_POSTGRES_URL").ok());
+        return fixtures::run(global, &args.files, postgres.as_deref()).await;
+    }
+
+    let checks_all = args.files.is_empty();
+    let (repairs, goals): (Vec<_>, Vec<_>) =
+        args.files.into_iter().partition(|file| files::is_repair_file(file));
+    let repairs = if checks_all {
+        files::repairs(global)?
+    } else {
+        repairs.iter().map(|file| RepairFile::read(file)).collect()
+    };
+    let mut outcomes: Vec<_> = repairs.into_iter().map(report_repair).collect();
+    if checks_all || !goals.is_empty() {
+        outcomes.extend(check_goals(global, &goals, args.database_url).await?);
+    }
+
+    if outcomes.is_empty() {
+        eprintln!("no goals were checked");
+    }
+    print_outcomes(global.output, &outcomes)?;
+
+    let failed = outcomes.is_empty() || outcomes.iter().any(|outcome| !outcome.valid);
+    Ok(if failed { Exit::Failed } else { Exit::Done })
+}
+
+fn report_repair(file: RepairFile) -> FileOutcome {
+    let problem = file.result.err();
+    if let Some(problem) = &problem {
+        eprintln!("{}", output::escape_control_chars(problem));
+    }
+    FileOutcome { file: file.path, valid: problem.is_none(), details: Details::Repair { problem } }
 }
 
 /// Checks goals by file or name, or all goals in the directory if none is given. A file is skipped
 /// with a note if the fleet's engine uses another variant of its goal.
-pub async fn run(
+async fn check_goals(
     global: &GlobalArgs,
     files: &[PathBuf],
     database_url: Option<String>,
-) -> anyhow::Result<Exit> {
+) -> anyhow::Result<Vec<FileOutcome>> {
     let database_url =
         database_url.map(|url| settings::database_url(global, Some(&url))).transpose()?;
     let resolved = files::resolve_arguments(global, files)?;
@@ -57,31 +128,24 @@ pub async fn run(
         if builtin && (!valid || !checked.warnings.is_empty()) {
             eprintln!("note: {} is a built-in goal", file.display());
         }
-        outcomes.push(GoalCheckOutcome {
-            file: file.display().to_string(),
-            valid,
-            builtin,
-            checked,
-        });
+        let details = Details::Goal { builtin, checked };
+        outcomes.push(FileOutcome { file: file.display().to_string(), valid, details });
     }
-
-    if outcomes.is_empty() {
-        eprintln!("no goals were checked");
-    }
-    print_outcomes(global.output, &outcomes)?;
-
-    let failed = outcomes.is_empty() || outcomes.iter().any(|outcome| !outcome.valid);
-    Ok(if failed { Exit::Failed } else { Exit::Done })
+    Ok(outcomes)
 }
 
-fn print_outcomes(format: OutputFormat, outcomes: &[GoalCheckOutcome]) -> anyhow::Result<()> {
+fn print_outcomes(format: OutputFormat, outcomes: &[FileOutcome]) -> anyhow::Result<()> {
     if format != OutputFormat::Table {
         return output::print_value(format, &serde_json::json!({ "files": outcomes }), String::new);
     }
     // The errors of invalid files are already on stderr.
     for outcome in outcomes.iter().filter(|outcome| outcome.valid) {
-        let cost = outcome.checked.cost.map_or(String::new(), |cost| format!(", cost {cost:.0}"));
-        let builtin = if outcome.builtin { " (built-in)" } else { "" };
+        let Details::Goal { builtin, checked } = &outcome.details else {
+            output::line(&format!("{}: ok", outcome.file));
+            continue;
+        };
+        let cost = checked.cost.map_or(String::new(), |cost| format!(", cost {cost:.0}"));
+        let builtin = if *builtin { " (built-in)" } else { "" };
         output::line(&format!("{}: ok{cost}{builtin}", outcome.file));
     }
     Ok(())
@@ -110,7 +174,7 @@ pub fn format_warning(warning: &LintWarning) -> String {
     )
 }
 
-pub fn list_rules(global: &GlobalArgs) -> anyhow::Result<Exit> {
+fn list_rules(global: &GlobalArgs) -> anyhow::Result<Exit> {
     output::print_value(global.output, &serde_json::json!({ "rules": RULES }), || {
         let rows = RULES.iter().map(|rule| {
             let level = if rule.safety { "error" } else { "warning" };

@@ -1,13 +1,14 @@
-//! `trued goal run`, which only reads, and `trued goal evaluate`, which updates the findings.
+//! `trued goal evaluate`: updates the findings of goals, or in a dry run only lists violations.
 
-use super::check;
 use super::show::{format_overrides, goals_table};
+use super::{check, files};
 use crate::args::{GlobalArgs, OutputFormat};
 use crate::client::ApiClient;
 use crate::command_hint::command;
 use crate::deadline::Deadline;
 use crate::failure::{CliError, Exit};
 use crate::output;
+use clap::Args;
 use serde::Serialize;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -17,12 +18,38 @@ use trued_api_types::{
 };
 use trued_model::finding::{DUPLICATE_SUBJECT_HINT, PlanHints, Subject, Violation};
 use trued_model::goal::GoalState;
+use trued_model::settings::value;
 use trued_model::{ByteSize, Millis};
 
 /// Interval between checks for whether an evaluation has finished.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The result of `trued goal run` with its duration.
+#[derive(Debug, Args)]
+pub struct EvaluateArgs {
+    /// Goal names. Defaults to all goals.
+    names: Vec<String>,
+    /// Stop waiting after this time, with exit code 6.
+    #[arg(long, default_value = "60s", value_parser = value::duration, value_name = "DURATION")]
+    #[arg(conflicts_with_all = ["dry_run", "limit"])]
+    timeout: Duration,
+    /// List the violations of one goal, and leave its findings as they are.
+    #[arg(long)]
+    dry_run: bool,
+    /// Maximum number of violations.
+    #[arg(long, default_value_t = 100, value_name = "N", requires = "dry_run")]
+    limit: usize,
+}
+
+pub(super) async fn run(global: &GlobalArgs, args: &EvaluateArgs) -> anyhow::Result<Exit> {
+    args.names.iter().try_for_each(|name| files::reject_path(name))?;
+    match args.names.as_slice() {
+        names if !args.dry_run => evaluate(global, names, args.timeout).await,
+        [name] => run_query(global, name, args.limit).await,
+        _ => Err(CliError::usage("--dry-run needs the name of one goal").into()),
+    }
+}
+
+/// The result of a dry run with its duration.
 #[derive(Serialize)]
 struct TimedGoalRun<'a> {
     #[serde(flatten)]
@@ -30,11 +57,7 @@ struct TimedGoalRun<'a> {
     duration_ms: Millis,
 }
 
-pub(super) async fn run_query(
-    global: &GlobalArgs,
-    name: &str,
-    limit: usize,
-) -> anyhow::Result<Exit> {
+async fn run_query(global: &GlobalArgs, name: &str, limit: usize) -> anyhow::Result<Exit> {
     let query = GoalRunQuery { limit: Some(limit) };
     let started = Instant::now();
     let run =
@@ -99,7 +122,7 @@ fn table_row(row: &Violation, run: &GoalRun) -> Vec<String> {
     ]
 }
 
-pub(super) async fn evaluate(
+async fn evaluate(
     global: &GlobalArgs,
     names: &[String],
     timeout: Duration,
@@ -136,7 +159,10 @@ pub(super) async fn evaluate(
         }
     }
     if let Some(found) = goals.iter().find(|goal| goal.findings > 0) {
-        eprintln!("`{}` shows its findings", command(global, &format!("goal run {}", found.name)));
+        eprintln!(
+            "`{}` shows its findings",
+            command(global, &format!("goal evaluate --dry-run {}", found.name))
+        );
     }
 
     // The user probably wants to test an edit, so the result of the old text must not pass for it.

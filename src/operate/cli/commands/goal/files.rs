@@ -1,6 +1,5 @@
 //! Locates the local goals directory and resolves goal names and paths from the command line.
 
-use super::GoalSubcommand;
 use crate::args::GlobalArgs;
 use crate::failure::CliError;
 use anyhow::Context as _;
@@ -67,9 +66,11 @@ pub fn repairs(global: &GlobalArgs) -> anyhow::Result<Vec<RepairFile>> {
     Ok(files)
 }
 
-fn is_repair_file(path: &Path) -> bool {
+/// Fixtures have the same extension, but are in `tests`.
+pub fn is_repair_file(path: &Path) -> bool {
     let is_hidden = path.file_name().is_some_and(|name| name.to_string_lossy().starts_with('.'));
-    !is_hidden && path.extension().is_some_and(|extension| extension == "toml")
+    let is_fixture = path.parent().is_some_and(|directory| directory.ends_with("tests"));
+    !is_hidden && !is_fixture && path.extension().is_some_and(|extension| extension == "toml")
 }
 
 /// Returns the repairs that local goals can name. Fails if a repair file is invalid.
@@ -149,7 +150,7 @@ pub fn paths_for_new_goal(directory: &Path, name: &str) -> Result<NewGoalPaths, 
     if let Some(existing) = find_by_name(directory, name) {
         return Err(already_exists_error(&existing));
     }
-    if builtin::FILES.iter().any(|(file, _)| file.strip_suffix(".sql") == Some(name)) {
+    if builtin::contains(name) {
         return Err(CliError::usage(format!("the built-in goal {name} already exists")).hint(
             format!("choose another name, or edit a copy: `trued policy export DIR {name}`"),
         ));
@@ -248,27 +249,8 @@ pub fn validate_path(path: &Path) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Rejects paths for subcommands that take the name of an active goal.
-pub fn validate_goal_names(subcommand: &GoalSubcommand) -> Result<(), CliError> {
-    match subcommand {
-        GoalSubcommand::New { name, .. } => validate_new_name(name),
-        GoalSubcommand::Show { name }
-        | GoalSubcommand::Run { name, .. }
-        | GoalSubcommand::Explain { name }
-        | GoalSubcommand::History { name, .. } => reject_path(name),
-        GoalSubcommand::Evaluate { names, .. } => {
-            names.iter().try_for_each(|name| reject_path(name))
-        }
-        GoalSubcommand::List { .. }
-        | GoalSubcommand::Check { .. }
-        | GoalSubcommand::Approve { .. }
-        | GoalSubcommand::Undo(_)
-        | GoalSubcommand::Test { .. } => Ok(()),
-    }
-}
-
 /// Validates the name of a new goal, which is also used for its files.
-fn validate_new_name(name: &str) -> Result<(), CliError> {
+pub fn validate_new_name(name: &str) -> Result<(), CliError> {
     if is_valid_name(name) {
         return Ok(());
     }
@@ -278,7 +260,8 @@ fn validate_new_name(name: &str) -> Result<(), CliError> {
     )))
 }
 
-fn reject_path(name: &str) -> Result<(), CliError> {
+/// Rejects a path where the name of an active goal is expected.
+pub fn reject_path(name: &str) -> Result<(), CliError> {
     if !name.contains(['/', '.']) {
         return Ok(());
     }
@@ -397,6 +380,24 @@ mod tests {
         let repairs = repairs(&global).unwrap();
         assert_eq!(repairs.len(), trued_planner::library::SHIPPED.len());
         assert_eq!(repairs.iter().filter(|file| file.result.is_err()).count(), 1);
+    }
+
+    #[test]
+    fn invalid_repair_reports_location_and_suggestion() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("verify.toml");
+        let valid = include_str!("../../../../../repairs/verify.toml");
+        std::fs::write(&file, valid).unwrap();
+        assert_eq!(RepairFile::read(&file).result.unwrap().name, "verify");
+        std::fs::write(&file, valid.replace("per_rack", "per_rak")).unwrap();
+        let message = RepairFile::read(&file).result.unwrap_err();
+        assert!(
+            message.contains("verify.toml:") && message.contains("did you mean per_rack?"),
+            "{message}"
+        );
+        std::fs::write(&file, valid.replace("\"verify\"", "\"verfy\"")).unwrap();
+        let message = RepairFile::read(&file).result.unwrap_err();
+        assert!(message.contains("did you mean verify?"), "{message}");
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! `trued goal test`: runs goal fixtures on temporary databases.
+//! `trued goal check --fixtures`: runs goal fixtures on temporary databases.
 //!
 //! Every goal needs one case in which it is met and one in which it is unmet. Otherwise a goal that
 //! always or never reports violations would pass.

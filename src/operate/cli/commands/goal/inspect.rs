@@ -1,4 +1,4 @@
-//! `trued goal explain` and `history`: show a query plan and list past evaluations.
+//! `trued goal show --explain` and `--history`: show a query plan and list past evaluations.
 
 use super::check;
 use crate::args::GlobalArgs;

@@ -41,6 +41,7 @@ struct NewFile<'a> {
 }
 
 pub async fn run(global: &GlobalArgs, name: &str, args: &NewGoalArgs) -> anyhow::Result<Exit> {
+    files::validate_new_name(name)?;
     let template = GoalTemplate::new(name, args.subject).ok_or_else(|| {
         CliError::usage(
             "there is no template for goals about keys or owners; write the goal by hand",
@@ -80,8 +81,8 @@ pub async fn run(global: &GlobalArgs, name: &str, args: &NewGoalArgs) -> anyhow:
 }
 
 fn next_steps(global: &GlobalArgs, name: &str) -> String {
-    let [test, evaluate] =
-        ["test", "evaluate"].map(|verb| command(global, &format!("goal {verb} {name}")));
+    let [test, evaluate] = ["check --fixtures", "evaluate"]
+        .map(|verb| command(global, &format!("goal {verb} {name}")));
     format!(
         "Edit the condition and the fixture, then run `{test}`.\n\
          `trued up` applies its own directory; elsewhere, run `trued apply DIR`.\n\

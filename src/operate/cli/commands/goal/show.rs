@@ -1,9 +1,11 @@
 //! `trued goal list` and `show`, and the descriptions of goals that other subcommands share.
 
+use super::{files, inspect};
 use crate::args::GlobalArgs;
 use crate::client::ApiClient;
 use crate::failure::Exit;
 use crate::output::{self, format_duration, format_optional_timestamp, truncate};
+use clap::Args;
 use std::collections::BTreeMap;
 use trued_api_types::{GetGoal, GoalDetails, GoalGroup, GoalPause, GoalSummary, ListGoals};
 use trued_model::goal::Severity;
@@ -13,6 +15,21 @@ use trued_runtime::clock;
 
 /// Maximum width of an error in the goal table, in characters.
 const ERROR_WIDTH: usize = 72;
+
+#[derive(Debug, Args)]
+pub struct ShowArgs {
+    /// Goal name.
+    name: String,
+    /// Show the query plan.
+    #[arg(long, conflicts_with_all = ["history", "limit"])]
+    explain: bool,
+    /// List the evaluations, newest first, with time, duration, counts and error.
+    #[arg(long)]
+    history: bool,
+    /// Maximum number of evaluations.
+    #[arg(long, default_value_t = 20, value_name = "N", requires = "history")]
+    limit: usize,
+}
 
 pub(super) async fn list(global: &GlobalArgs, all: bool) -> anyhow::Result<Exit> {
     let list = ApiClient::new(global)?.call(ListGoals).await?;
@@ -89,7 +106,15 @@ fn format_finding_count(goal: &GoalSummary) -> String {
     }
 }
 
-pub(super) async fn show(global: &GlobalArgs, name: &str) -> anyhow::Result<Exit> {
+pub(super) async fn run(global: &GlobalArgs, args: &ShowArgs) -> anyhow::Result<Exit> {
+    let name = args.name.as_str();
+    files::reject_path(name)?;
+    if args.explain {
+        return inspect::explain(global, name).await;
+    }
+    if args.history {
+        return inspect::history(global, name, args.limit).await;
+    }
     let goal = ApiClient::new(global)?.call(GetGoal::new(name)).await?;
     output::print_value(global.output, &goal, || render(&goal, clock::now()))?;
     Ok(Exit::Done)

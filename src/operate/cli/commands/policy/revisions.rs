@@ -110,7 +110,7 @@ fn select(files: RevisionFiles, names: &[String], all: bool) -> Result<Definitio
     for name in names {
         if !selected.keys().any(|path| has_name(path, name)) {
             return Err(CliError::usage(format!("the revision has no goal or repair {name:?}"))
-                .hint("`trued goal list` and `trued repair list` show the active ones"));
+                .hint("`trued goal list` and `trued policy repairs` show the active ones"));
         }
     }
     // Beside policy.toml, a copy of what it tunes would be a second home for the values.

@@ -6,7 +6,7 @@ use crate::client::{ApiClient, pages};
 use crate::failure::Exit;
 use crate::output::{self, format_duration};
 use trued_api_types::{LaggingReplicaList, ListLaggingReplicas, PageQuery};
-use trued_model::report::LaggingReplicaRow;
+use trued_db::report::rows::LaggingReplicaRow;
 
 /// Prints up to `limit` lagging replicas.
 pub(super) async fn list(global: &GlobalArgs, limit: usize) -> anyhow::Result<Exit> {

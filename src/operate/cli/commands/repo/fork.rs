@@ -1,15 +1,13 @@
-//! `trued repo fork` and `trued repo forks`.
+//! `trued repo fork`.
 
 use super::import::parse_labels;
 use crate::args::{ChangeArgs, GlobalArgs, parse_replication_factor};
-use crate::client::{ApiClient, pages};
+use crate::client::ApiClient;
 use crate::failure::Exit;
 use crate::output::{self, format_rounded_size};
 use clap::Args;
 use std::fmt::Write as _;
-use trued_api_types::{
-    ForkRepository, ForkRepositoryRequest, ListForks, PageQuery, RepositoryDetails, RepositoryList,
-};
+use trued_api_types::{ForkRepository, ForkRepositoryRequest, RepositoryDetails};
 use trued_model::humanize::format_count;
 
 #[derive(Debug, Args)]
@@ -31,16 +29,6 @@ pub struct ForkArgs {
     change: ChangeArgs,
 }
 
-#[derive(Debug, Args)]
-pub struct ListForksArgs {
-    /// Repository name or ID.
-    name: String,
-    /// Maximum number of rows.
-    #[arg(long, default_value_t = 1_000, value_name = "N")]
-    #[arg(value_parser = clap::builder::RangedU64ValueParser::<usize>::new().range(1..))]
-    limit: usize,
-}
-
 pub(super) async fn create(global: &GlobalArgs, args: ForkArgs) -> anyhow::Result<Exit> {
     let request = ForkRepositoryRequest {
         name: args.name,
@@ -54,23 +42,6 @@ pub(super) async fn create(global: &GlobalArgs, args: ForkArgs) -> anyhow::Resul
     let client = ApiClient::new(global)?.with_transfer_timeout();
     let changed = client.call_with(ForkRepository::new(args.source), &request).await?;
     output::print_change(global.output, &changed)
-}
-
-pub(super) async fn list(global: &GlobalArgs, args: ListForksArgs) -> anyhow::Result<Exit> {
-    let client = &ApiClient::new(global)?;
-    let name = args.name.as_str();
-    let fetch = |after: Option<String>, wanted: i64| {
-        let limit = Some(wanted.min(super::PAGE_SIZE));
-        let query = PageQuery { after: after.unwrap_or_default(), limit };
-        async move { client.call_with(ListForks::new(name), &query).await }
-    };
-    let all: RepositoryList = pages::collect(args.limit, fetch).await?;
-
-    output::print_value(global.output, &all, || super::table(&all.repositories))?;
-    if all.next.is_some() {
-        eprintln!("more forks exist; raise --limit to show them");
-    }
-    Ok(Exit::Done)
 }
 
 /// Returns the lines of `trued repo show` about the parent and the base, if there are any.

@@ -1,51 +1,51 @@
-//! `trued repo import` and `create`. The API plans the placement, the content goes directly to the
-//! agents, and their receipts go back to the API.
+//! `trued repo import` and `create`. The content is streamed to the API.
 //!
-//! The source is read once and streamed to all agents concurrently. A stalled agent is dropped. The
-//! import continues while a quorum remains, and missing replicas become findings. Running the
-//! command again resumes the import. An unusable source is rejected without affecting the others.
+//! Running the command again resumes an import. An unusable source is rejected without affecting
+//! the others.
 //!
 //! A URL is cloned to a temporary directory first. LFS objects are copied last. Several sources are
 //! imported at a time, and reported in the order in which they were found.
 
+mod find;
 mod lfs;
 mod outcome;
 mod progress;
 mod remote;
+mod source;
+mod stream;
 
 use crate::args::{ChangeArgs, GlobalArgs, OutputFormat, parse_replication_factor};
-use crate::client::ApiClient;
+use crate::client::{ApiClient, Replanned};
 use crate::failure::{CliError, Exit, exit_code_of, format_chain};
 use crate::output::{self, format_rounded_size};
 use crate::settings;
 use axum::body::Body;
 use clap::Args;
 use futures::StreamExt as _;
-use futures::stream::BoxStream;
 use outcome::{ImportOutcome, OutcomeKind};
 use progress::ImportProgress;
 use remote::RemoteAccess;
+use source::{ImportSource, RefSnapshot};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use trued_admin::upload::source::{self, ImportSource, RefSnapshot};
-use trued_admin::upload::{self, ImportRetryState, Replan, UploadProgress as _, find, stream};
 use trued_api_types::{
-    AbandonImport, ChangeResponse, CompareQuery, CompareRefs, CompareResponse, FinishImport,
-    FinishImportRequest, GetRepository, ImportPlan, ImportTarget, PlanImport, PlanImportRequest,
-    PopulateQuery, PopulateRepository, RepositoryDetails,
+    CompareQuery, CompareRefs, CompareResponse, GetRepository, ImportQuery, ImportRepository,
+    ImportResult, PopulateQuery, PopulateRepository, RepositoryDetails,
 };
 use trued_model::ByteSize;
+use trued_model::attempt::SMALL_REPOSITORY;
 use trued_model::fleet::ObjectFormat;
 use trued_model::humanize::format_count;
 use trued_model::labels::{LabelChange, Labels};
-use trued_rpc::{CallError, Importer};
 use trued_upstream::lfs::find_pointers;
 use trued_upstream::{Upstream, UpstreamUrl};
 
 /// Maximum wait for git processes at the end of an import. It is limited because a persistent SSH
 /// connection can keep git's stderr open.
 const GIT_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How often a source is sent again because the server has replaced fileservers that failed.
+const MAX_REPEATS: usize = 3;
 
 #[derive(Debug, Args)]
 pub struct ImportArgs {
@@ -102,7 +102,6 @@ pub(super) fn parse_labels(arguments: &[String]) -> Result<Labels, CliError> {
 /// State shared by all imports of one command.
 struct ImportSession<'a> {
     client: &'a ApiClient,
-    importer: &'a Importer,
     git: &'a source::SourceGit,
     replicas: Option<u32>,
     labels: &'a Labels,
@@ -111,17 +110,16 @@ struct ImportSession<'a> {
     is_restore: bool,
 }
 
-/// Imports local repositories for a restore. They share its connections to the agents.
+/// Imports local repositories for a restore.
 pub(crate) struct LocalImporter {
     client: ApiClient,
-    importer: Importer,
     git: source::SourceGit,
 }
 
 impl LocalImporter {
     pub(crate) fn new(client: ApiClient, git_memory: Option<ByteSize>) -> anyhow::Result<Self> {
         let git = source::SourceGit::new()?.with_memory_limit(git_memory);
-        Ok(Self { client, importer: Importer::new()?, git })
+        Ok(Self { client, git })
     }
 
     /// Imports one repository as `name`, without its LFS objects. Prints only progress.
@@ -133,10 +131,9 @@ impl LocalImporter {
         labels: &Labels,
         change: &ChangeArgs,
     ) -> anyhow::Result<()> {
-        let Self { client, importer, git } = self;
+        let Self { client, git } = self;
         let session = ImportSession {
             client,
-            importer,
             git,
             replicas,
             labels,
@@ -180,7 +177,6 @@ async fn import_all(
 
     let session = ImportSession {
         client: &ApiClient::new(global)?,
-        importer: &Importer::new()?,
         git,
         replicas: args.replicas,
         labels: &labels,
@@ -337,37 +333,67 @@ pub(crate) async fn create_empty(
     labels: Labels,
     change: &ChangeArgs,
 ) -> anyhow::Result<Option<RepositoryDetails>> {
-    let client = ApiClient::new(global)?;
-    let importer = Importer::new()?;
+    let client = &ApiClient::new(global)?;
     let content = RefSnapshot::empty(format);
-
-    let request = PlanImportRequest {
-        name: name.to_owned(),
-        object_format: format,
-        replication_factor,
-        bytes: ByteSize::ZERO,
-        labels,
-        client_key: importer.public_key(),
-        full: Vec::new(),
-        is_restore: false,
-        dry_run: change.dry_run,
+    let query = import_query(&content, replication_factor, &labels, change);
+    let send = |query| {
+        let body = content.text.clone().into();
+        async move { client.upload(ImportRepository::new(name), &query, body).await }
     };
-    let mut plan = client.call_with(PlanImport, &request).await?;
+    let result = repeat_while_replanned(name, query, send).await?;
     if change.dry_run {
-        let message = format!("{name} would be created on {}", format_planned_fileservers(&plan));
+        let message = format!("{name} would be created on {}", format_planned_fileservers(&result));
         output::print_message(global.output, &message)?;
-        return Ok(None);
     }
+    Ok(result.repository)
+}
 
-    let mut retry_state = ImportRetryState::from(request);
-    loop {
-        let targets: Vec<_> = plan.replicas.iter().collect();
-        let reason = change.reason.clone();
-        match publish_and_finish(&client, &importer, &plan, &content, &targets, reason).await {
-            Ok(repository) => return Ok(Some(repository)),
-            Err(error) => plan = replan(&client, &mut retry_state, error).await?,
-        }
+fn import_query(
+    content: &RefSnapshot,
+    replication_factor: Option<u32>,
+    labels: &Labels,
+    change: &ChangeArgs,
+) -> ImportQuery {
+    let labels: Vec<_> = labels.0.iter().map(|(key, value)| format!("{key}={value}")).collect();
+    ImportQuery {
+        object_format: content.format,
+        refs: content.text.len(),
+        bytes: ByteSize::ZERO,
+        replication_factor,
+        labels: (!labels.is_empty()).then(|| labels.join(",")),
+        ignore_storage_limit: false,
+        avoid: None,
+        reason: change.reason.clone(),
+        dry_run: change.dry_run,
     }
+}
+
+/// The server stores no pack, so only the client can send it to other fileservers.
+async fn repeat_while_replanned<F: Future<Output = anyhow::Result<ImportResult>>>(
+    name: &str,
+    mut query: ImportQuery,
+    mut send: impl FnMut(ImportQuery) -> F,
+) -> anyhow::Result<ImportResult> {
+    let warn = |text: String| {
+        progress::without_bars(|| eprintln!("{name}: {}", output::escape_control_chars(&text)));
+    };
+    let mut repeats = 0;
+    let result = loop {
+        let Replanned { failure, avoid } = match Box::pin(send(query.clone())).await {
+            Ok(result) => break result,
+            Err(error) => error.downcast()?,
+        };
+        if repeats == MAX_REPEATS {
+            return Err(failure.into());
+        }
+        repeats += 1;
+        query.avoid = Some(avoid);
+        warn(format!("trying again: {}", failure.message));
+    };
+    for (fileserver, cause) in &result.failures {
+        warn(format!("no replica on {fileserver}: {cause}"));
+    }
+    Ok(result)
 }
 
 impl ImportSession<'_> {
@@ -446,87 +472,53 @@ impl ImportSession<'_> {
             ExistingRepository::Empty => return self.populate(path, name, source, content).await,
         }
 
-        let request = PlanImportRequest {
-            name: name.to_owned(),
-            object_format: content.format,
-            replication_factor: self.replicas,
+        let query = ImportQuery {
             bytes: source.bytes(),
-            labels: self.labels.clone(),
-            client_key: self.importer.public_key(),
-            full: Vec::new(),
-            is_restore: self.is_restore,
-            dry_run: self.change.dry_run,
+            ignore_storage_limit: self.is_restore,
+            ..import_query(content, self.replicas, self.labels, self.change)
         };
-        let mut plan = self.client.call_with(PlanImport, &request).await?;
+        let result = self.send(name, source, content, &query).await?;
         let size = format_rounded_size(source.bytes());
-        let message = format!("{size}, on {}", format_planned_fileservers(&plan));
+        let message = format!("{size}, on {}", format_planned_fileservers(&result));
         let planned = ImportOutcome {
-            replicas: plan.replicas.len(),
-            replication_factor: plan.replication_factor,
+            replicas: result.planned.len(),
+            replication_factor: result.replication_factor,
             ..ImportOutcome::new(path, name, OutcomeKind::Planned, message)
         };
-        if self.change.dry_run {
-            return Ok(planned);
-        }
-
-        let mut retry_state = ImportRetryState::from(request);
-        let progress = ImportProgress::new(name, source.bytes());
-        let repository = loop {
-            match self.upload_and_publish(source, content, &plan, &progress).await {
-                Ok(repository) => break repository,
-                Err(error) => {
-                    plan = replan(self.client, &mut retry_state, error).await?;
-                }
-            }
-        };
-        progress.finish();
+        let Some(repository) = result.repository else { return Ok(planned) };
         Ok(ImportOutcome {
             outcome: OutcomeKind::Imported,
             id: Some(repository.id),
             replicas: repository.replicas.len(),
-            eligible_fileservers: u32::try_from(plan.replicas.len()).ok(),
+            eligible_fileservers: u32::try_from(result.planned.len()).ok(),
             message: format_replica_fileservers(&repository),
             ..planned
         })
     }
 
-    /// Streams a source to the planned fileservers and publishes the replicas.
-    async fn upload_and_publish(
+    async fn send(
         &self,
+        name: &str,
         source: &ImportSource,
         content: &RefSnapshot,
-        plan: &ImportPlan,
-        progress: &ImportProgress,
-    ) -> anyhow::Result<RepositoryDetails> {
-        let staged = match stream::to_all(source, content, plan, self.importer, progress).await {
-            Ok(staged) => staged,
-            Err(error) => {
-                self.abandon_if_corrupt(plan, &error).await?;
-                return Err(error);
+        query: &ImportQuery,
+    ) -> anyhow::Result<ImportResult> {
+        let operation = || ImportRepository::new(name);
+        // Report a refusal before git has spent long on a large pack.
+        if query.dry_run || source.bytes() > SMALL_REPOSITORY {
+            let dry_run = ImportQuery { dry_run: true, ..query.clone() };
+            let preview = self.client.upload(operation(), &dry_run, Body::empty()).await?;
+            if query.dry_run {
+                return Ok(preview);
             }
-        };
-        progress.phase("publishing");
-        publish_and_finish(
-            self.client,
-            self.importer,
-            plan,
-            content,
-            &staged,
-            self.change.reason.clone(),
-        )
-        .await
-    }
-
-    /// Abandons the plan if the source is corrupt. After any other error the import can be resumed.
-    async fn abandon_if_corrupt(
-        &self,
-        plan: &ImportPlan,
-        error: &anyhow::Error,
-    ) -> anyhow::Result<()> {
-        if error.is::<stream::CorruptSourceError>() {
-            self.client.call(AbandonImport::new(plan.id)).await?;
         }
-        Ok(())
+
+        let progress = &ImportProgress::new(name, source.bytes());
+        let send = |query| async move {
+            let call = |body| self.client.upload(operation(), &query, body);
+            stream::upload(source, content, progress, call).await
+        };
+        repeat_while_replanned(name, query.clone(), send).await
     }
 
     /// Fills an existing empty repository. Its replicas vote on the change as on a push.
@@ -545,19 +537,13 @@ impl ImportSession<'_> {
         }
 
         let progress = ImportProgress::new(name, source.bytes());
-        let call =
-            async |chunks: BoxStream<'static, stream::Chunk>| -> anyhow::Result<ChangeResponse> {
-                let query = PopulateQuery {
-                    object_format: content.format,
-                    refs: content.text.len(),
-                    is_restore: self.is_restore,
-                    reason: self.change.reason.clone(),
-                };
-                self.client
-                    .upload(PopulateRepository::new(name), &query, Body::from_stream(chunks))
-                    .await
-            };
-        stream::to_one(source, content, &progress, call).await?;
+        let query = PopulateQuery {
+            object_format: content.format,
+            refs: content.text.len(),
+            reason: self.change.reason.clone(),
+        };
+        let call = |body| self.client.upload(PopulateRepository::new(name), &query, body);
+        Box::pin(stream::upload(source, content, &progress, call)).await?;
         progress.finish();
 
         let repository = self.client.call(GetRepository::new(name)).await?;
@@ -658,51 +644,16 @@ fn format_mismatch_error(
     CliError::new(Exit::Failed, message)
 }
 
-fn format_planned_fileservers(plan: &ImportPlan) -> String {
-    plan.replicas
-        .iter()
-        .map(|replica| format!("{} ({})", replica.to.name, replica.rack))
-        .collect::<Vec<_>>()
-        .join(", ")
+fn format_planned_fileservers(result: &ImportResult) -> String {
+    format_with_racks(result.planned.iter().map(|on| (&on.fileserver, &on.rack)))
 }
 
 fn format_replica_fileservers(repository: &RepositoryDetails) -> String {
-    repository
-        .replicas
-        .iter()
-        .map(|replica| format!("{} ({})", replica.fileserver, replica.rack))
-        .collect::<Vec<_>>()
-        .join(", ")
+    format_with_racks(repository.replicas.iter().map(|on| (&on.fileserver, &on.rack)))
 }
 
-/// Has the agents publish their staged replicas, and submits their receipts to the API.
-async fn publish_and_finish(
-    client: &ApiClient,
-    importer: &Importer,
-    plan: &ImportPlan,
-    content: &RefSnapshot,
-    replicas: &[&ImportTarget],
-    reason: Option<String>,
-) -> anyhow::Result<RepositoryDetails> {
-    let report = |fileserver: &str, error: &CallError| {
-        eprintln!("{}: {fileserver}: {error}", plan.name);
-    };
-    let receipts = upload::publish(importer, plan, content, replicas, report).await?;
-    client.call_with(FinishImport::new(plan.id), &FinishImportRequest { receipts, reason }).await
-}
-
-/// Requests a new plan after a failed upload. Returns the original error if that cannot help.
-async fn replan(
-    client: &ApiClient,
-    state: &mut ImportRetryState,
-    error: anyhow::Error,
-) -> anyhow::Result<ImportPlan> {
-    let Replan { abandon, failure } = state.after_failure(error)?;
-    if let Some(id) = abandon {
-        client.call(AbandonImport::new(id)).await?;
-    }
-    // The original error already explains why no other fileservers are available.
-    client.call_with(PlanImport, &state.plan).await.map_err(|_| failure.into())
+fn format_with_racks<'a>(fileservers: impl Iterator<Item = (&'a String, &'a String)>) -> String {
+    fileservers.map(|(name, rack)| format!("{name} ({rack})")).collect::<Vec<_>>().join(", ")
 }
 
 #[cfg(test)]
@@ -710,6 +661,31 @@ mod tests {
     use tokio::sync::Notify;
 
     use super::*;
+
+    #[tokio::test]
+    async fn only_a_replanned_import_is_repeated_and_it_names_what_failed() {
+        for (replans, expected, message) in [
+            (0, vec![""], "refused"),
+            (2, vec!["", "1", "2"], "refused"),
+            (9, vec!["", "1", "2", "3"], "replanned"),
+        ] {
+            let query = serde_urlencoded::from_str("object_format=sha1&refs=0").unwrap();
+            let mut avoided = Vec::new();
+            let send = |query: ImportQuery| {
+                avoided.push(query.avoid.unwrap_or_default());
+                let error = if avoided.len() <= replans {
+                    let failure = CliError::new(Exit::Failed, "replanned");
+                    Replanned { failure, avoid: avoided.len().to_string() }.into()
+                } else {
+                    CliError::new(Exit::Failed, "refused").into()
+                };
+                std::future::ready(Err(error))
+            };
+            let error = repeat_while_replanned("a", query, send).await.unwrap_err();
+            assert_eq!(error.downcast::<CliError>().unwrap().message, message);
+            assert_eq!(avoided, expected);
+        }
+    }
 
     #[tokio::test]
     async fn slow_source_delays_no_other_and_results_keep_their_order() {

@@ -12,8 +12,8 @@ use trued_api_types::{
     GetPurgeProgress, PendingFileserver, PurgeLfs, PurgeLfsRequest, PurgeProgress,
     PurgeUnreachable, PurgeUnreachableRequest,
 };
+use trued_db::report::rows::PendingPruneState;
 use trued_model::humanize::format_count;
-use trued_model::report::PendingPruneState;
 use trued_model::settings::value;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -56,9 +56,7 @@ pub(super) async fn run(global: &GlobalArgs, args: PurgeUnreachableArgs) -> anyh
     let client = ApiClient::new(global)?;
     let name = args.name.as_str();
     if !args.status {
-        let Some(reason) = args.change.reason.filter(|reason| !reason.trim().is_empty()) else {
-            return Err(CliError::missing_reason("purging objects requires --reason").into());
-        };
+        let reason = args.change.required_reason("purging objects")?;
         // The prompt shows the message of a dry run.
         let mut request = PurgeUnreachableRequest { reason, dry_run: true };
         let preview = client.call_with(PurgeUnreachable::new(name), &request).await?;
@@ -90,9 +88,7 @@ pub(super) async fn run(global: &GlobalArgs, args: PurgeUnreachableArgs) -> anyh
 }
 
 pub(super) async fn run_lfs(global: &GlobalArgs, args: PurgeLfsArgs) -> anyhow::Result<Exit> {
-    let Some(reason) = args.change.reason.filter(|reason| !reason.trim().is_empty()) else {
-        return Err(CliError::missing_reason("purging objects requires --reason").into());
-    };
+    let reason = args.change.required_reason("purging objects")?;
 
     let client = ApiClient::new(global)?;
     let mut request = PurgeLfsRequest { oids: args.oids, reason, dry_run: true };
@@ -137,7 +133,7 @@ fn render(name: &str, progress: &PurgeProgress) -> String {
         let ids: Vec<_> = progress.unfinished_forks.iter().map(ToString::to_string).collect();
         lines.push(format!("  unfinished forks that may hold the objects: {}", ids.join(", ")));
         lines.push(
-            "  if the database was restored or failed over, run `trued inventory import` first; \
+            "  if the database was restored or failed over, run `trued inventory rebuild` first; \
              then abandon those that remain with POST /api/v1/imports/ID/abandon"
                 .to_owned(),
         );

@@ -4,12 +4,12 @@ use super::*;
 use trued_api_types::{
     BacklogSummary, CapacitySummary, FileserverSummary, GoalPause, HealthReport, TrafficSummary,
 };
+use trued_db::report::rows::{RepositoryCounts, RepositoryGroup};
 use trued_model::exception::{Effect, Exception};
 use trued_model::fleet::{Health, Intent};
 use trued_model::goal::Severity;
 use trued_model::grant::Role;
 use trued_model::labels::Labels;
-use trued_model::report::{RepositoryCounts, RepositoryGroup};
 
 fn render(status: &FleetStatus, now: Timestamp) -> String {
     super::render(status, now, Extent::OneScreen, &|arguments| format!("trued {arguments}"))
@@ -110,7 +110,9 @@ fn suggested_commands_include_data_directory() {
         super::render(&status(), Timestamp::from_secs(39), Extent::OneScreen, &|arguments| {
             format!("trued --data /srv/x {arguments}")
         });
-    for arguments in ["goal run replicas-match #", "backlog #", "goal show replicas-suffice #"] {
+    for arguments in
+        ["goal evaluate --dry-run replicas-match #", "backlog #", "goal show replicas-suffice #"]
+    {
         assert!(text.contains(&format!(" trued --data /srv/x {arguments}")), "{text}");
     }
 }
@@ -129,7 +131,7 @@ fn output_fits_eighty_columns() {
     BACKLOG     3   oldest 1m10s   2 running   1 waiting
       replicas-suffice is unknown: timeout 30s
       replicas-match is unmet, at least 3 findings
-      → trued goal run replicas-match # show findings
+      → trued goal evaluate --dry-run replicas-match # show findings
       → trued backlog # show pending repairs
       → trued exception mute GOAL_UNMET:replicas-match --for 2h --reason TEXT
         mute the warning
@@ -173,7 +175,8 @@ fn suggests_backlog_command_only_if_not_empty() {
         Timestamp::from_secs(39),
     );
     assert!(
-        text.contains("→ trued goal run replicas-match") && !text.contains("trued backlog"),
+        text.contains("→ trued goal evaluate --dry-run replicas-match")
+            && !text.contains("trued backlog"),
         "{text}"
     );
 }
@@ -234,7 +237,7 @@ fn shows_backlog_rate_eta_and_bottleneck() {
 
 #[test]
 fn first_screen_says_what_is_wrong_who_is_affected_and_what_is_being_done() {
-    let cause = |code: &str, message: &str, impact: Option<&str>, action: &str| HealthCode {
+    let cause = |code: &str, message: &str, impact: Option<&str>, action: &str| RaisedCode {
         code: code.into(),
         is_error: true,
         message: message.into(),
@@ -342,7 +345,7 @@ fn shows_backpressure_and_database_outage() {
         format_backpressure(&backpressure),
         "sql throttles dispatch and evaluation to 12 %: database latency is 212 ms"
     );
-    let code = |code: &str| HealthCode {
+    let code = |code: &str| RaisedCode {
         code: code.into(),
         is_error: true,
         message: "some message".into(),
@@ -522,7 +525,7 @@ fn drain_shows_eta() {
 
 #[test]
 fn long_error_does_not_hide_the_next() {
-    let error = |code: &str| HealthCode {
+    let error = |code: &str| RaisedCode {
         code: code.into(),
         is_error: true,
         message: "some message".into(),
@@ -544,7 +547,7 @@ fn goal_with_a_health_code_is_listed_and_suggested_first() {
     report.goals[2] = GoalSummary { name: "urgent".into(), severity, ..report.goals[1].clone() };
     let text = render(&report, Timestamp::from_secs(39));
     assert!(text.find("urgent is").unwrap() < text.find("replicas-match is").unwrap(), "{text}");
-    assert!(text.contains("goal run urgent"), "{text}");
+    assert!(text.contains("goal evaluate --dry-run urgent"), "{text}");
 }
 
 #[tokio::test]

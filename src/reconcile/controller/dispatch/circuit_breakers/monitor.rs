@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use trued_db::circuit_breakers as stored_breakers;
+use trued_db::reconcile::circuit_breakers as stored_breakers;
 use trued_model::circuit_breaker::{CircuitBreaker, PARTITIONED, START};
 use trued_model::finding::Finding;
 use trued_model::fleet::Fileserver;
@@ -44,7 +44,7 @@ impl BreakerMonitor {
         let input = BreakerInput {
             reachability: reachability.as_ref(),
             observed_at: clock::now(),
-            awaits_goals: trued_db::fleet_settings::awaits_goals(db).await?,
+            awaits_goals: trued_db::policy::fleet_settings::awaits_goals(db).await?,
             fileservers,
             rack_grace_period: shared.settings.fleet.rack_grace,
             last_evaluated: &last_evaluated,

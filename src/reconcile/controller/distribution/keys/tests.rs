@@ -3,8 +3,9 @@
 use super::*;
 use crate::testing::{ControllerFixture, fast_settings, setup};
 use tokio::task::JoinSet;
-use trued_db::fileservers;
+use trued_db::access::component_status::key_updates;
 use trued_db::scratch::ScratchDatabase;
+use trued_db::topology::fileservers;
 use trued_model::Timestamp;
 use trued_testkit::agent::status::{StatusAgent, keys_of};
 use trued_testkit::agent::{assessment, serve_agent};
@@ -98,9 +99,9 @@ async fn failed_update_is_recorded_until_one_succeeds() {
     let status = trusted.poll(&fleet.endpoint, TIMEOUT).await.unwrap();
     components::revoke(db, "w").await.unwrap();
     fleet.distributor(OTHER_SEED, None).update(&fleet.endpoint, &status).await;
-    assert_eq!(components::key_errors(db, Timestamp::EPOCH).await.unwrap()[0].0, "fs");
+    assert_eq!(key_updates::failed_since(db, Timestamp::EPOCH).await.unwrap()[0].0, "fs");
     trusted.update(&fleet.endpoint, &status).await;
-    assert!(components::key_errors(db, Timestamp::EPOCH).await.unwrap().is_empty());
+    assert!(key_updates::failed_since(db, Timestamp::EPOCH).await.unwrap().is_empty());
 }
 
 #[tokio::test]

@@ -1,7 +1,7 @@
 //! Tests that the goals and the planner agree in fleets with zones: nothing stays blocked, and no
 //! replica is copied twice.
 
-use trued_db::maintenance_leases;
+use trued_db::topology::maintenance_leases;
 
 use super::*;
 

@@ -14,7 +14,7 @@ use super::dynamic_sql;
 use crate::sqlstate::{self, LIMIT};
 
 /// Maximum size of SQLite's heap. It must hold several copies of trued's largest value: the ref
-/// updates of one push, which take up to 50 MB with the default `push.max_ref_updates`.
+/// updates of one push, which take up to 50 MB.
 const HEAP_LIMIT_MIB: u64 = 512;
 const SQLITE_NOMEM: &str = "7";
 

@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 
 use futures::TryStreamExt as _;
+use hashlink::LruCache;
 use parking_lot::Mutex;
 use sqlx::sqlite::{SqliteArguments, SqliteRow};
 use sqlx::{Row as _, SqliteConnection};
@@ -57,8 +58,13 @@ impl SandboxViolation {
 
 /// Queries that passed the sandbox, with the schema version at that time.
 /// Reading a query's bytecode costs more than most evaluations.
-#[derive(Default)]
-pub struct AcceptedQueries(Mutex<BTreeMap<String, i64>>);
+pub struct AcceptedQueries(Mutex<LruCache<String, i64>>);
+
+impl Default for AcceptedQueries {
+    fn default() -> Self {
+        Self(Mutex::new(LruCache::new(MAX_ACCEPTED)))
+    }
+}
 
 impl AcceptedQueries {
     /// Returns the reason a query may not run, if any.
@@ -76,11 +82,7 @@ impl AcceptedQueries {
 
         let violation = inspect(connection, text, is_published).await?;
         if violation.is_none() {
-            let mut accepted = self.0.lock();
-            if accepted.len() >= MAX_ACCEPTED {
-                accepted.clear();
-            }
-            accepted.insert(text.to_owned(), version);
+            self.0.lock().insert(text.to_owned(), version);
         }
         Ok(violation)
     }

@@ -3,7 +3,8 @@
 use crate::Worker;
 use crate::outcome::StepOutcome;
 use std::time::Duration;
-use trued_db::{backups, pushes};
+use trued_db::serving::pushes;
+use trued_db::storage::backups;
 use trued_git::refs::RefSnapshot;
 use trued_model::attempt::Attempt;
 use trued_model::checksum::Checksum;
@@ -117,9 +118,9 @@ async fn version_of(
 mod tests {
     use super::*;
     use crate::testing::{fast_settings, fleet};
-    use trued_db::attempts;
-    use trued_db::inventory::{self, InventoryDiff};
+    use trued_db::reconcile::attempts;
     use trued_db::scratch::ScratchDatabase;
+    use trued_db::storage::inventory::{self, InventoryDiff};
     use trued_model::finding::Subject;
     use trued_model::step::Step;
 

@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 
+use trued_git::tree::RawEntry;
 use trued_model::ByteSize;
 use trued_model::wire::content::{
     Answer, DirectorySize, FileMode, GitBytes, Missing, Page, TreeEntry, TreePath,
 };
 
 use super::budget::Budget;
-use super::reader::{Kind, Object, ObjectReader, RawEntry};
+use super::reader::{Kind, Object, ObjectReader};
 use super::revisions::Root;
 use super::{Answered, MAX_PATH_LEN, Stop, components, gitmodules, page_size, paged};
 
@@ -106,7 +107,7 @@ pub(super) async fn directories(
             if entry.mode == FileMode::Directory && !entry.name.is_empty() {
                 let below = join(&path, entry.name);
                 if is_above_any(&below, &paths) {
-                    pending.entry(below).or_insert_with(|| entry.id());
+                    pending.entry(below).or_insert_with(|| entry.id.to_string());
                 }
             }
             Ok(())
@@ -210,7 +211,12 @@ const fn is_blob(mode: FileMode) -> bool {
 }
 
 fn child(directory: &TreePath, entry: &RawEntry<'_>) -> TreeEntry {
-    TreeEntry { path: join(directory, entry.name), mode: entry.mode, id: entry.id(), size: None }
+    TreeEntry {
+        path: join(directory, entry.name),
+        mode: entry.mode,
+        id: entry.id.to_string(),
+        size: None,
+    }
 }
 
 fn join(directory: &TreePath, name: &[u8]) -> TreePath {

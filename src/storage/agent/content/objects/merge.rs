@@ -20,8 +20,9 @@ use super::scratch::Scratch;
 use super::{
     Answered, MAX_PATH_LEN, QueryContext, QueryError, Stop, attributes, history, pack_view,
 };
-use crate::storage::{disk, has_shared_pack};
-use crate::store::Reservation;
+use crate::disk;
+use crate::pack_files::has_shared_pack;
+use crate::space::Reservation;
 
 const MAX_PACK_BYTES: usize = 64 << 20;
 /// Maximum size of the objects that git writes. They include files with conflict markers.

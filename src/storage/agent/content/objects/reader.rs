@@ -4,13 +4,13 @@
 //! themselves. After an error, the reader must be dropped.
 
 use std::collections::VecDeque;
-use std::fmt::Write as _;
 
 use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::stream::{self, BoxStream};
+use trued_git::tree::{RawEntry, split_entry};
 use trued_model::ByteSize;
-use trued_model::wire::content::FileMode;
+use trued_model::fleet::ObjectFormat;
 use trued_model::wire::read::Frame;
 
 use super::process::{Process, lossy, unexpected_output};
@@ -22,8 +22,6 @@ const MAX_PARSED_BYTES: usize = 256 << 20;
 const MAX_HEADER_BYTES: usize = 128 << 10;
 /// Commands that are sent before reading. Their answers fit in the smallest pipe, of one page.
 const PIPELINE_DEPTH: usize = 32;
-/// Git accepts a file mode of any length, and uses only this many digits at its end.
-const MODE_DIGITS: usize = 6;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
@@ -46,32 +44,16 @@ pub(super) struct CommitLinks {
     pub(super) parents: Vec<String>,
 }
 
-/// An entry of a tree object.
-pub(super) struct RawEntry<'a> {
-    pub(super) mode: FileMode,
-    pub(super) name: &'a [u8],
-    hash: &'a [u8],
-}
-
-impl RawEntry<'_> {
-    pub(super) fn id(&self) -> String {
-        self.hash.iter().fold(String::new(), |mut id, byte| {
-            let _ = write!(id, "{byte:02x}");
-            id
-        })
-    }
-}
-
 pub(super) struct ObjectReader {
     process: Process,
-    hex_len: usize,
+    format: ObjectFormat,
     parsed_bytes: usize,
 }
 
 impl ObjectReader {
     pub(super) fn start(context: QueryContext<'_>) -> Result<Self, QueryError> {
         let process = Process::start(context, context.command("cat-file", ["--batch-command"]))?;
-        Ok(Self { process, hex_len: context.format.hex_len(), parsed_bytes: 0 })
+        Ok(Self { process, format: context.format, parsed_bytes: 0 })
     }
 
     pub(super) async fn finish(mut self) -> Result<(), QueryError> {
@@ -152,11 +134,13 @@ impl ObjectReader {
         while remaining > 0 {
             remaining -= self.process.read_some(&mut buffer, remaining).await?;
             let mut rest = buffer.as_slice();
-            while let Some(end) = rest.iter().position(|byte| *byte == 0)
-                && let Some((entry, after)) = rest.split_at_checked(end + 1 + self.hex_len / 2)
-            {
-                visit(&parse_entry(entry, end).ok_or_else(|| malformed(id))?)?;
+            while let Some((entry, after)) = split_entry(rest, self.format) {
+                visit(&entry)?;
                 rest = after;
+            }
+            // A NUL that is followed by a whole ID ends an entry, so more data would not help.
+            if rest[..rest.len().saturating_sub(self.format.hex_len() / 2)].contains(&0) {
+                return Err(malformed(id).into());
             }
             if rest.len() > 2 * MAX_PATH_LEN {
                 return Err(Stop::TooLarge("a file name is too long"));
@@ -187,7 +171,7 @@ impl ObjectReader {
 
     fn link(&self, line: &[u8], key: &[u8]) -> Option<String> {
         let id = lossy(line.strip_prefix(key)?).to_ascii_lowercase();
-        (id.len() == self.hex_len && is_hex(&id)).then_some(id)
+        (id.len() == self.format.hex_len() && is_hex(&id)).then_some(id)
     }
 
     /// Requests an object's content and returns its size, which git sends before it reads the rest.
@@ -282,13 +266,6 @@ fn parse_object(line: &str) -> Option<Object> {
         _ => return None,
     };
     Some(Object { id, kind, size: ByteSize::new(fields.next()?.parse().ok()?) })
-}
-
-/// Parses `MODE NAME`, the NUL at `end`, and a binary ID.
-fn parse_entry(entry: &[u8], end: usize) -> Option<RawEntry<'_>> {
-    let space = entry[..end].iter().position(|byte| *byte == b' ')?;
-    let mode = FileMode::parse(&entry[space.saturating_sub(MODE_DIGITS)..space])?;
-    Some(RawEntry { mode, name: &entry[space + 1..end], hash: &entry[end + 1..] })
 }
 
 fn malformed(id: &str) -> QueryError {

@@ -97,16 +97,3 @@ async fn every_route_requires_its_action() {
     }
     agent.stop().await;
 }
-
-#[tokio::test]
-async fn a_delegated_import_grant_does_not_permit_a_fork() {
-    let root = tempfile::tempdir().unwrap();
-    let agent = start(options(root.path())).await;
-    let own = grant(Role::Controller, Action::Import, Some(ID), "alpha");
-    let delegated = Grant { holder: Some(public_key(&own.component)), ..own.clone() };
-    for (grant, status) in [(own, 400), (delegated, 403)] {
-        let response = agent.request(Method::POST, "/v1/repositories/7/fork", &grant, "{}").await;
-        assert_eq!(response.status(), status, "{grant:?}");
-    }
-    agent.stop().await;
-}

@@ -18,8 +18,8 @@ use crate::pins::PackPin;
 use crate::storage::objects::{GitContext, exit_error, lines};
 use crate::storage::repack::PACK_SETTINGS;
 use crate::storage::staging::StagingDir;
-use crate::storage::{base, disk};
 use crate::store::{OperationContext, ReplicaStore};
+use crate::{base, disk};
 
 /// Exceeds a line of output for one line of input.
 const MAX_LINE_BYTES: usize = 128;

@@ -11,8 +11,9 @@ use trued_git::{GitOutput, UsageMeter};
 use trued_model::push::is_object_id;
 use trued_model::wire::push::{Ancestry, RefMove};
 
-use super::ingest::StagedObjects;
-use crate::storage::disk;
+use super::staged::StagedObjects;
+use crate::disk;
+use crate::storage::objects;
 use crate::store::{OperationContext, ReplicaStore};
 
 /// Time for all moves of one push. Those that remain are unknown.
@@ -93,20 +94,17 @@ impl AncestryCheck<'_> {
         if !is_object_id(old, self.staged.format) || !is_object_id(new, self.staged.format) {
             return None;
         }
-        let output = self.run(&["merge-base", "--is-ancestor", old, new], b"").await?;
-        match output.code {
-            Some(0) => Some(true),
-            // Older versions of git also exit with 1 if they cannot read part of the history.
-            Some(1) if output.stderr.is_empty() => Some(false),
-            _ => {
-                // A tree or blob has no history, so trying again would not help.
-                let input = format!("{old}^{{}}\n{new}^{{}}\n");
-                let arguments = ["cat-file", "--batch-check=%(objecttype)"];
-                let types = self.run(&arguments, input.as_bytes()).await?.stdout;
-                let mut types = types.split(|byte| *byte == b'\n');
-                types.any(|kind| kind == b"tree" || kind == b"blob").then_some(false)
-            }
+        let output = self.run(&objects::is_ancestor_arguments(old, new), b"").await?;
+        if let Some(answer) = objects::is_ancestor_answer(&output) {
+            return Some(answer);
         }
+
+        // A tree or blob has no history, so trying again would not help.
+        let input = format!("{old}^{{}}\n{new}^{{}}\n");
+        let arguments = ["cat-file", "--batch-check=%(objecttype)"];
+        let types = self.run(&arguments, input.as_bytes()).await?.stdout;
+        let mut types = types.split(|byte| *byte == b'\n');
+        types.any(|kind| kind == b"tree" || kind == b"blob").then_some(false)
     }
 
     async fn run(&self, arguments: &[&str], input: &[u8]) -> Option<GitOutput> {

@@ -28,8 +28,9 @@ use super::transaction::{self, RefTransaction, RefUpdateTarget};
 use crate::fetch_cache::Scope;
 use crate::inventory::ChangedFiles;
 use crate::storage::objects::{self, GitContext};
-use crate::storage::{disk, identity, packs, replica_dir};
+use crate::storage::{packs, replica_dir};
 use crate::store::ReplicaStore;
+use crate::{disk, identity};
 
 impl PreparedPush {
     /// Updates and syncs the refs. On error the refs are unchanged, unless a disk failure left them
@@ -198,7 +199,7 @@ fn apply_rest(
     }
 
     // The interrupted commit may have replaced `packed-refs` without syncing the directory.
-    disk::sync_directory(&target.repository)?;
+    disk::sync(&target.repository)?;
     let mut transaction = RefTransaction::lock(target, &remaining)?;
     transaction.sync()?;
     transaction.commit()?;

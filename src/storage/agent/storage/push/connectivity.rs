@@ -4,9 +4,10 @@
 //! A walk may stop at the history of any existing refs: using fewer of them only lengthens it. Most
 //! pushes need one walk that stops at HEAD and at the refs that they update.
 
-use super::ingest::StagedObjects;
+use super::commands::{is_branch, new_object};
+use super::staged::StagedObjects;
+use crate::disk;
 use crate::ref_cache::RefSource;
-use crate::storage::disk;
 use crate::storage::objects::{GIT_TIMEOUT, exit_error, process_error};
 use crate::store::ReplicaStore;
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,7 +15,6 @@ use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 use trued_git::{GitError, GitOutput};
 use trued_model::ByteSize;
-use trued_model::checksum::RefTarget;
 use trued_model::id::RepositoryId;
 use trued_model::wire::push::{RefCommand, RefSelection, RejectedCommand};
 use trued_model::wire::{RpcError, RpcErrorCode};
@@ -90,17 +90,6 @@ async fn current_tips(
         Ok(refs.tips())
     })
     .await
-}
-
-pub(super) fn new_object(command: &RefCommand) -> Option<&str> {
-    match &command.new {
-        Some(RefTarget::Object(oid)) => Some(oid),
-        _ => None,
-    }
-}
-
-pub(super) fn is_branch(command: &RefCommand) -> bool {
-    command.name.0 == b"HEAD" || command.name.0.starts_with(b"refs/heads/")
 }
 
 /// Runs git queries against a replica together with a push's staged objects.

@@ -18,12 +18,13 @@ use trued_pack::{MAX_PUSH_BYTES, Push, Update};
 use trued_runtime::memory::{self, MemoryBudget};
 
 use super::ancestry;
-use super::connectivity::{is_branch, new_object};
+use super::commands::{is_branch, new_object};
+use crate::disk;
 use crate::pack_checker::{AcceptedPush, PackChecker};
 use crate::ref_cache::{RefCache, RefSource, Reread};
-use crate::space::SpaceTracker;
-use crate::storage::{disk, packs};
-use crate::store::{OperationContext, ReplicaStore, Reservation};
+use crate::space::{Reservation, SpaceTracker};
+use crate::storage::packs;
+use crate::store::{OperationContext, ReplicaStore};
 
 /// Git checks a push that has more commands or moves than this.
 const MAX_COMMANDS: usize = 1_000;

@@ -3,38 +3,22 @@
 //!
 //! The ref transaction writes whatever it is given, so this is the last check of those values.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::PathBuf;
 
 use tokio_util::sync::CancellationToken;
 use trued_model::id::RepositoryId;
 use trued_model::wire::RpcError;
-use trued_model::wire::push::{RefCommand, RejectedCommand};
+use trued_model::wire::push::RefCommand;
 
-use super::connectivity::{self, is_branch, new_object};
-use super::ingest::StagedObjects;
-use super::rejected;
+use super::commands::{is_branch, new_object};
+use super::staged::StagedObjects;
+use super::{connectivity, rejected};
 use crate::pins::PackPin;
-use crate::storage::{disk, errors, pack_moves, replica_dir};
+use crate::storage::{pack_moves, replica_dir};
 use crate::store::ReplicaStore;
-
-/// The new ref values that passed the checks of an upload, and whether each must be a commit.
-#[derive(Debug, Default)]
-pub(super) struct CheckedValues(BTreeMap<String, bool>);
-
-impl CheckedValues {
-    pub(super) fn new(commands: &[RefCommand], rejected: &[RejectedCommand]) -> Self {
-        let rejected: BTreeSet<_> = rejected.iter().map(|command| &command.name).collect();
-        let mut values = BTreeMap::new();
-        for command in commands.iter().filter(|command| !rejected.contains(&command.name)) {
-            if let Some(oid) = new_object(command) {
-                *values.entry(oid.to_owned()).or_insert(false) |= is_branch(command);
-            }
-        }
-        Self(values)
-    }
-}
+use crate::{disk, errors};
 
 /// Checks the values that no upload has checked for their ref, or whose objects a repack or a new
 /// copy may have dropped since. The former occur if a symbolic ref redirects a command to a branch,
@@ -104,7 +88,7 @@ pub(super) fn finish(
     if staging.is_empty() {
         return Ok(());
     }
-    disk::sync_directory(&pack_moves::pack_directory(store, id))?;
+    disk::sync(&pack_moves::pack_directory(store, id))?;
     for objects in staging {
         // Files remain if the replica already had the pack.
         if fs::remove_dir(objects.join("pack")).and_then(|()| fs::remove_dir(objects)).is_err() {

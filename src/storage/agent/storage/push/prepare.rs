@@ -21,14 +21,15 @@ use trued_model::wire::push::{FinishResponse, PrepareRequest, RefCommand, RefSel
 use trued_model::wire::{ReplicaIdentity, RpcError, RpcErrorCode};
 use trued_runtime::shutdown::failpoint;
 
-use super::ingest::StagedObjects;
 use super::install;
+use super::staged::StagedObjects;
 use super::transaction::{self, RefTransaction, RefUpdateTarget};
 use crate::layout::RootLayout;
 use crate::ref_cache::LockedRefs;
+use crate::space::Reservation;
 use crate::storage::replica_dir::{self, OpenReplica};
-use crate::storage::{disk, errors};
-use crate::store::{ReplicaStore, Reservation};
+use crate::store::ReplicaStore;
+use crate::{disk, errors};
 
 /// A commit reports the pack statistics if its base version is a multiple of this number, or if its
 /// packs have [`LARGE_PUSH`] bytes. Recording them rewrites every index entry of a replica's row.
@@ -200,7 +201,7 @@ impl Preparation {
         record.sync_all().map_err(|error| {
             disk::io_error("cannot sync", &layout.prepared_push(self.id), &error)
         })?;
-        disk::sync_directory(&layout.prepared_pushes())
+        disk::sync(&layout.prepared_pushes())
     }
 
     fn check_cancelled(&self) -> Result<(), RpcError> {
@@ -318,7 +319,7 @@ impl RecoveryRecord {
         let path = layout.prepared_push(id);
         let created = match File::create(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                disk::create_directories(layout.root(), &layout.prepared_pushes())?;
+                disk::create_directories(&layout.prepared_pushes())?;
                 File::create(&path)
             }
             created => created,

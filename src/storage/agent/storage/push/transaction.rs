@@ -26,10 +26,10 @@ use trued_model::wire::{RpcError, RpcErrorCode};
 use trued_runtime::shutdown::failpoint;
 
 use super::rejected;
+use crate::disk::{self, is_absent};
 use crate::inventory::Inventory;
-use crate::inventory::fingerprint::is_absent;
 use crate::storage::replica_dir::OpenReplica;
-use crate::storage::{disk, sanitize};
+use crate::storage::sanitize;
 use crate::store::ReplicaStore;
 
 /// Above this many written refs, the file system is synced once instead of each file. On a slow
@@ -310,7 +310,7 @@ impl RefTransaction {
         if self.is_packed_locked {
             rename(PACKED_REFS)?;
             self.is_packed_locked = false;
-            disk::sync_directory(&target.repository)?;
+            disk::sync(&target.repository)?;
         }
         self.deleted.iter().try_for_each(|name| delete_loose(target, name))
     }

@@ -9,9 +9,8 @@
 //! `git repack --geometric` is not used, because it deletes packs without waiting for readers.
 
 use super::{Repacker, derived, disk, pack_moves, packs, replica_dir};
+use crate::pack_files;
 use crate::store::{OperationContext, ReplicaStore};
-use hashlink::LruCache;
-use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::os::unix::fs::MetadataExt as _;
@@ -34,9 +33,6 @@ const MAX_MERGED_BYTES: u64 = 256 << 20;
 const MERGE_TIMEOUT: Duration = Duration::from_mins(5);
 /// Fewest objects of a concatenated pack that are worth a git process for the commit-graph.
 const MIN_GRAPH_OBJECTS: u32 = 1_000;
-/// Most replicas whose pack count is remembered.
-const MAX_COUNTED_REPLICAS: usize = 10_000;
-
 /// The packs to merge.
 #[derive(Debug)]
 struct MergePlan {
@@ -49,44 +45,19 @@ struct MergePlan {
     may_have_base: bool,
 }
 
-/// How many packs recently pushed replicas have at most, so that few pushes need to list them.
-#[derive(Debug)]
-pub struct PackCounts(Mutex<LruCache<RepositoryId, usize>>);
-
-impl Default for PackCounts {
-    fn default() -> Self {
-        Self(Mutex::new(LruCache::new(MAX_COUNTED_REPLICAS)))
-    }
-}
-
-impl PackCounts {
-    /// Records that pushes added up to this many packs.
-    pub fn add(&self, id: RepositoryId, packs: usize) {
-        if let Some(count) = self.0.lock().get_mut(&id) {
-            *count += packs;
-        }
-    }
-
-    /// Records that something other than a push may have added packs.
-    pub fn forget(&self, id: RepositoryId) {
-        self.0.lock().remove(&id);
-    }
-}
-
 /// Whether [`merge_small_packs`] has work to do.
 pub async fn has_too_many_packs(store: &ReplicaStore, id: RepositoryId) -> Result<bool, RpcError> {
-    let counts = &store.pack_counts.0;
-    if counts.lock().get(&id).is_some_and(|count| *count <= MAX_PACKS) {
+    if store.pack_counts.get(id).is_some_and(|count| count <= MAX_PACKS) {
         return Ok(false);
     }
     let directory = pack_moves::pack_directory(store, id);
     let (count, is_due) = disk::blocking(move || {
         let names = disk::list_names(&directory)?;
-        let count = pack_moves::stems_with_extension(&names, "pack").len();
+        let count = pack_files::stems_with_extension(&names, "pack").len();
         Ok((count, plan(&directory, &names).is_some()))
     })
     .await?;
-    counts.lock().insert(id, count);
+    store.pack_counts.set(id, count);
     Ok(is_due)
 }
 
@@ -221,7 +192,7 @@ async fn extend_commit_graph(
 /// Returns `None` if there are few packs, or too few of them can be merged. `names` is the listing
 /// of the directory.
 fn plan(directory: &Path, names: &[String]) -> Option<MergePlan> {
-    let packs_with = |extension| pack_moves::stems_with_extension(names, extension);
+    let packs_with = |extension| pack_files::stems_with_extension(names, extension);
     let mut packs = &packs_with("pack") & &packs_with("idx");
     if packs.len() <= MAX_PACKS {
         return None;

@@ -4,9 +4,9 @@
 //! like any other. A crash at any point therefore leaves a complete replica.
 
 use super::objects::{exit_error, lines};
-use super::top_up;
 use super::unreached::Unreached;
-use super::{GitContext, LinkedBase, ObjectListing, Repacker, derived, disk, pack_file};
+use super::{GitContext, ObjectListing, Repacker, derived, disk, pack_file, top_up};
+use crate::base::LinkedBase;
 use std::fs;
 use std::path::Path;
 use std::sync::Arc;

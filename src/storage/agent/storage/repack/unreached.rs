@@ -3,13 +3,11 @@
 //! A cruft pack dates other unreachable objects, but a base is shared and cannot. The replica keeps
 //! one small file instead. Losing it only restarts the retention period. Every function blocks.
 
-use crate::inventory::fingerprint::contents_if_readable;
-use crate::storage::disk;
+use crate::disk::{self, contents_if_readable};
 use serde::{Deserialize, Serialize};
-use std::fs;
-use std::io;
 use std::path::Path;
 use std::time::Duration;
+use std::{fs, io};
 use trued_model::Timestamp;
 use trued_model::base::BaseId;
 use trued_model::push::UNDO_RETENTION_DAYS;

@@ -7,12 +7,14 @@
 //! sending the base, and the download is then discarded. Such a transfer yields the unreachable
 //! objects of its source, like any other. Whenever sharing fails, the replica is copied in full.
 
-use super::super::base::{self, LinkedBase};
+use super::super::derived;
 use super::super::objects::{GitContext, lines};
-use super::super::shared_files::{Reuse, link_intact_base};
+use super::super::shared_files::link_intact_base;
 use super::super::staging::StagingDir;
-use super::super::{derived, disk, errors};
 use super::{ReplicaTransfer, Transfers, is_resumable};
+use crate::base::{self, LinkedBase};
+use crate::store::shared_reads::Reuse;
+use crate::{disk, errors};
 use std::path::Path;
 use std::sync::Arc;
 use trued_git::refs::RefSnapshot;

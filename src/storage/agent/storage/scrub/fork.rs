@@ -4,10 +4,13 @@
 //! meanwhile, the full check decides.
 
 use super::super::objects::{GitContext, process_error};
-use super::super::shared_files::{self, Reuse, SharedFiles};
-use super::super::{base, derived, disk, packs};
+use super::super::shared_files::{self, SharedFiles};
+use super::super::{derived, packs};
 use super::{check_peeled_refs, find_corruption, fsck_arguments, run_throttled};
-use crate::store::{BandwidthLimiter, OperationContext, ReplicaStore};
+use crate::bandwidth::BandwidthLimiter;
+use crate::store::shared_reads::Reuse;
+use crate::store::{OperationContext, ReplicaStore};
+use crate::{base, disk};
 use std::ffi::OsString;
 use trued_git::{GitError, GitThrottle};
 use trued_model::ByteSize;

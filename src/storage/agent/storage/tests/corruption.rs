@@ -177,7 +177,7 @@ async fn salvage_changes_nothing_if_objects_or_refs_are_lost_or_the_replica_is_a
     assert!(error.code == RpcErrorCode::Corrupt && error.message.contains(&blob), "{error}");
     origin.set_ref("refs/heads/lost", "main");
     assert!(salvage(&origin, &all).await.unwrap_err().message.contains("authoritative checksum"));
-    storage::identity::write(&all[0].store.layout.identity(ID), &identity(Sha1, 2)).unwrap();
+    crate::identity::write(&all[0].store.layout.identity(ID), &identity(Sha1, 2)).unwrap();
     assert_eq!(salvage(&origin, &all).await.unwrap_err().code, RpcErrorCode::DatabaseBehind);
     assert_eq!(fs::read(pack_file(&all[0], "pack")).unwrap(), before);
     assert!(!quarantined(&all[0]) && all[0].staging_is_empty());

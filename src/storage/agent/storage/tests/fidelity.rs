@@ -143,15 +143,10 @@ async fn import_is_idempotent_and_rejects_different_content() {
     let one = TestFileserver::start("fs1").await;
     let origin = Origin::new(Sha1);
     let first = one.import(&origin).await.unwrap();
-    assert!(!first.existed);
-    let key = (&one.store.signer).into();
-    let receipt =
-        first.receipt.verify(|name| Vec::from_iter((name == "fs1").then_some(key))).unwrap();
-    assert_eq!(receipt.checksum, first.checksum);
     let again = one.import(&origin).await.unwrap_err();
     assert_eq!(again.code, RpcErrorCode::Exists, "a second pack upload should be rejected");
     let again = one.finish(&origin).await.unwrap();
-    assert!(again.existed && again.checksum == first.checksum);
+    assert_eq!(again, first);
     origin.set_ref("refs/heads/more", &origin.git(&["rev-parse", "main"], b""));
     assert_eq!(one.finish(&origin).await.unwrap_err().code, RpcErrorCode::Exists);
 }
@@ -165,7 +160,7 @@ async fn repeated_import_syncs_directory() {
     let watch =
         inotify::init(inotify::CreateFlags::NONBLOCK | inotify::CreateFlags::CLOEXEC).unwrap();
     inotify::add_watch(&watch, one.path().parent().unwrap(), inotify::WatchFlags::OPEN).unwrap();
-    assert!(one.finish(&origin).await.unwrap().existed);
+    one.finish(&origin).await.unwrap();
     let mut buffer = [MaybeUninit::<u8>::uninit(); 4096];
     let mut events = inotify::Reader::new(&watch, &mut buffer);
     let mut opened = false;

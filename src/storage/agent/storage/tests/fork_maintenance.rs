@@ -4,7 +4,8 @@
 use super::support::{
     ID, Origin, TestFileserver, age_unreached_base, git, identity, operation_context, try_git,
 };
-use crate::storage::{self, base, packs};
+use crate::base;
+use crate::storage::{self, packs};
 use crate::testing::{add_small_packs, pack_files};
 use base64::Engine as _;
 use std::fs::{self, File};

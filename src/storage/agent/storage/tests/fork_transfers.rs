@@ -3,7 +3,8 @@
 use super::support::{
     Origin, TestFileserver, age_unreached_base, git, identity, operation_context, try_git,
 };
-use crate::storage::{self, base, disk, packs};
+use crate::storage::{self, packs};
+use crate::{base, disk};
 use base64::Engine as _;
 use futures::FutureExt as _;
 use futures::future::join_all;
@@ -78,7 +79,7 @@ impl Family {
         let request = ReplicateRequest { identity: self.identity(id), bytes_per_second: 0 };
         let source = self.source.source();
         let work = operation_context();
-        storage::replicate(&self.target.store, id, &source, &request, &work).await.unwrap()
+        storage::replicate(&self.target.store, &source, &request, &work).await.unwrap()
     }
 
     async fn resync(&self, id: RepositoryId) -> CopyResponse {

@@ -18,7 +18,7 @@ use trued_model::wire::{
 };
 
 use super::support::{ID, Origin, TestFileserver, git, identity, operation_context};
-use crate::storage::{self, base, disk};
+use crate::{base, disk, storage};
 
 /// A fileserver with a parent that is large enough to share. `side` and `later` are children of
 /// `main`, and only a hidden ref reaches `hidden`.

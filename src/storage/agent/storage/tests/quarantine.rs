@@ -113,7 +113,7 @@ async fn purges_live_replica_and_identity() {
 #[tokio::test]
 async fn rejects_quarantine_and_purge_of_replica_ahead_of_database() {
     let (_, target) = pair(&Origin::new(Sha1)).await;
-    storage::identity::write(&target.store.layout.identity(ID), &identity(Sha1, 7)).unwrap();
+    crate::identity::write(&target.store.layout.identity(ID), &identity(Sha1, 7)).unwrap();
     let request = QuarantineRequest { version: Some(6), ..quarantine_request("spare") };
     let error = quarantine(&target, &request).await.unwrap_err();
     assert_eq!(error.code, RpcErrorCode::DatabaseBehind);
@@ -147,7 +147,7 @@ async fn checks_follow_the_sync_of_the_metadata() {
             if expected == RpcErrorCode::Cancelled {
                 cancel.cancel();
             } else {
-                storage::identity::write(&store.layout.identity(ID), &identity(Sha1, 7)).unwrap();
+                crate::identity::write(&store.layout.identity(ID), &identity(Sha1, 7)).unwrap();
             }
         })
         .await;

@@ -338,7 +338,7 @@ async fn rejects_source_with_alternates_or_corruption() {
 async fn does_not_overwrite_replica_ahead_of_database() {
     let origin = Origin::new(Sha1);
     let (source, target) = pair(&origin).await;
-    storage::identity::write(&target.store.layout.identity(ID), &identity(Sha1, 7)).unwrap();
+    crate::identity::write(&target.store.layout.identity(ID), &identity(Sha1, 7)).unwrap();
     let error = target.resync_from(&source).await.unwrap_err();
     assert_eq!(error.code, RpcErrorCode::DatabaseBehind);
     assert_eq!(target.verify().await.journal_version, 7);

@@ -253,7 +253,7 @@ impl TestFileserver {
 
     pub(super) async fn replicate_from(&self, from: &Self) -> Result<CopyResponse, RpcError> {
         let request = ReplicateRequest { identity: from.identity(), bytes_per_second: 0 };
-        storage::replicate(&self.store, ID, &from.source(), &request, &operation_context()).await
+        storage::replicate(&self.store, &from.source(), &request, &operation_context()).await
     }
 
     /// Tries a small copy, whereas [`Self::replicate_from`] always runs an ordinary transfer.
@@ -290,7 +290,7 @@ impl TestFileserver {
     }
 
     pub(super) fn identity(&self) -> ReplicaIdentity {
-        storage::identity::read(&self.store.layout.identity(ID)).unwrap()
+        crate::identity::read(&self.store.layout.identity(ID)).unwrap()
     }
 
     pub(super) fn staging_is_empty(&self) -> bool {

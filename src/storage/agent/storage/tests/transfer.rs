@@ -63,9 +63,8 @@ async fn gives_up_on_failing_or_unreachable_source() {
     let mut gone = source.source();
     gone.endpoint.url = "https://127.0.0.1:1".to_owned();
     let request = ReplicateRequest { identity: identity(Sha1, 1), bytes_per_second: 0 };
-    let error = storage::replicate(&target.store, ID, &gone, &request, &operation_context())
-        .await
-        .unwrap_err();
+    let error =
+        storage::replicate(&target.store, &gone, &request, &operation_context()).await.unwrap_err();
     assert_eq!(error.code, RpcErrorCode::SourceFailed);
     assert!(!target.path().exists());
 }
@@ -125,7 +124,7 @@ async fn includes_push_made_during_transfer() {
     let work = OperationContext { cancel: CancellationToken::new(), progress: Arc::new(progress) };
     let request = ReplicateRequest { identity: identity(Sha1, 1), bytes_per_second: 0 };
     let response =
-        storage::replicate(&target.store, ID, &source.source(), &request, &work).await.unwrap();
+        storage::replicate(&target.store, &source.source(), &request, &work).await.unwrap();
     assert_eq!(ref_snapshot(&target.path()), ref_snapshot(&source.path()));
     assert!(ref_snapshot(&target.path()).contains("refs/heads/more"));
     assert_eq!(response.checksum, storage::checksum(&source.store, ID).await.unwrap().checksum);
@@ -144,7 +143,7 @@ async fn cancelled_transfer_installs_nothing() {
     let request = ReplicateRequest { identity: identity(Sha1, 1), bytes_per_second: 1000 };
     let work = OperationContext { cancel, progress };
     let error =
-        storage::replicate(&target.store, ID, &source.source(), &request, &work).await.unwrap_err();
+        storage::replicate(&target.store, &source.source(), &request, &work).await.unwrap_err();
     assert_eq!(error.code, RpcErrorCode::Cancelled);
     assert!(!target.path().exists());
 }
@@ -165,7 +164,6 @@ async fn interrupt_transfer(
     let request = ReplicateRequest { identity: identity(Sha1, 1), bytes_per_second: 400_000 };
     let error = storage::replicate(
         &target.store,
-        ID,
         &source.source(),
         &request,
         &OperationContext { cancel, progress },
@@ -239,7 +237,7 @@ async fn respects_rate_limit() {
     let request = ReplicateRequest { identity: identity(Sha1, 1), bytes_per_second: 200_000 };
     let started = std::time::Instant::now();
     let response =
-        storage::replicate(&target.store, ID, &source.source(), &request, &operation_context())
+        storage::replicate(&target.store, &source.source(), &request, &operation_context())
             .await
             .unwrap();
     let minimum = Duration::from_millis(response.moved.as_u64() * 1000 / 200_000);

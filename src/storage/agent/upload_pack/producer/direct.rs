@@ -10,8 +10,9 @@ use trued_model::wire::read::GitFailure;
 use trued_runtime::memory::MemoryBudget;
 
 use super::Producer;
+use crate::disk;
 use crate::pins::PackPin;
-use crate::storage::{disk, ref_check};
+use crate::storage::ref_check;
 use crate::upload_pack::body::RequestBody;
 use crate::upload_pack::listing::{Capabilities, Listing};
 use crate::upload_pack::request::Version;

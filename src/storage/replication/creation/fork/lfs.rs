@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use trued_db::lfs;
-use trued_db::repositories::forking::ForkReplica;
+use trued_db::storage::lfs;
+use trued_db::storage::repositories::forking::ForkReplica;
 use trued_model::fleet::Fileserver;
 use trued_model::lfs::LfsState;
 use trued_model::wire::calls;

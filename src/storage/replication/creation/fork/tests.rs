@@ -15,7 +15,6 @@ use trued_db::scratch::ScratchDatabase;
 use trued_model::ByteSize;
 use trued_model::branch_rules::BranchRule;
 use trued_model::fleet::ObjectFormat;
-use trued_model::grant::SignedReceipt;
 use trued_model::wire::{ForkResponse, ImportResponse, PackResponse, PackStats, RpcErrorCode};
 use trued_object_store::lfs::LfsObject;
 use trued_object_store::{Digest, Store, StoreUrl};
@@ -53,10 +52,7 @@ fn routes(refusal: Option<RpcErrorCode>) -> axum::Router {
     let pack = |body: Bytes| {
         ready(Json(PackResponse { bytes: ByteSize::from_usize(body.len()), objects: 1 }))
     };
-    let import = move |_: Bytes| {
-        let receipt = SignedReceipt(String::new());
-        ready(Json(ImportResponse { receipt, checksum, existed: false }))
-    };
+    let import = move |_: Bytes| ready(Json(ImportResponse { checksum, bytes: ByteSize::new(4) }));
     let pointers = |_: Bytes| ready(Json([Digest::of(REACHED).sha256]));
     axum::Router::new()
         .route("/v1/repositories/{id}/refs", post(move |_: Bytes| ready(refs.clone())))
@@ -108,7 +104,6 @@ impl Fixture {
         let creator = RepositoryCreator {
             database: db,
             agents: coordinator.agents.clone(),
-            enabled: true,
             quota: CreationQuota::new(100),
             placement: Arc::new(FirstAvailable),
         };
@@ -174,7 +169,7 @@ impl Fixture {
 
 #[tokio::test]
 async fn copies_only_as_many_replicas_as_the_quorum_needs() {
-    // A local fork reports 100 bytes, and a copy the size of its pack.
+    // A local fork reports 100 bytes, and a copy 4.
     for (holders, expected) in [(3, vec![100, 100, 100]), (2, vec![100, 100]), (1, vec![100, 4])] {
         let fixture = Fixture::new(holders, None).await;
         let id = fixture.fork(None).await.unwrap();
@@ -207,14 +202,16 @@ async fn only_the_lfs_objects_that_the_history_refers_to_come_along() {
         let Digest { sha256: oid, size } = Digest::of(content);
         let body = Box::pin(futures::stream::iter([Ok(Bytes::from_static(content))]));
         store.upload(fixture.source, &LfsObject { oid, size }, body).await.unwrap();
-        trued_db::lfs::record_stored(db, fixture.source, &oid.to_string(), size).await.unwrap();
+        trued_db::storage::lfs::record_stored(db, fixture.source, &oid.to_string(), size)
+            .await
+            .unwrap();
     }
 
     assert!(matches!(fixture.fork(None).await, Err(ForkError::Unavailable(_))));
     let id = fixture.fork(Some(&store)).await.unwrap();
     let Digest { sha256, size } = Digest::of(REACHED);
     assert_eq!(store.directory(id).list().await.unwrap().sizes, [(sha256, size)].into());
-    assert_eq!(trued_db::lfs::page(db, id, "", 10).await.unwrap().len(), 1);
+    assert_eq!(trued_db::storage::lfs::page(db, id, "", 10).await.unwrap().len(), 1);
 }
 
 #[tokio::test]

@@ -1,19 +1,24 @@
 //! Tests auto-creation against a real database and fake agents.
 
 use super::*;
+use crate::creation::CreationQuota;
 use crate::push::testing::coordinator;
 use axum::Json;
 use axum::http::StatusCode;
 use axum::routing::{MethodRouter, post};
+use futures::future::join_all;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use tokio::task::JoinSet;
-use trued_db::labels::{self, LabelOwner};
-use trued_db::restrictions;
+use trued_db::Database;
+use trued_db::policy::restrictions;
 use trued_db::scratch::ScratchDatabase;
+use trued_db::storage::repositories;
+use trued_db::topology::labels::{self, LabelOwner};
 use trued_model::checksum::RefTarget;
-use trued_model::grant::SignedReceipt;
+use trued_model::fleet::Fileserver;
 use trued_model::labels::LabelChange;
-use trued_model::placement::{RuleResult, RuleResultsFuture, Selection};
+use trued_model::placement::{Placement, RuleResult, RuleResultsFuture, Selection};
 use trued_model::push::RefListing;
 use trued_model::wire::{ImportResponse, RpcError, RpcErrorCode};
 use trued_testkit::agent::push::checksum_key;
@@ -27,8 +32,7 @@ fn accept() -> MethodRouter {
         refs: BTreeMap::new(),
     };
     let checksum = empty.checksum(&checksum_key(), ObjectFormat::Sha1);
-    let response =
-        ImportResponse { receipt: SignedReceipt(String::new()), checksum, existed: false };
+    let response = ImportResponse { checksum, bytes: ByteSize::ZERO };
     let created = move || {
         let response = response.clone();
         async move { Json(response) }
@@ -65,7 +69,6 @@ fn creator(db: &Database) -> RepositoryCreator {
     RepositoryCreator {
         database: db.clone(),
         agents: coordinator(db.clone()).agents,
-        enabled: true,
         quota: CreationQuota::new(100),
         placement: Arc::new(FirstAvailable),
     }

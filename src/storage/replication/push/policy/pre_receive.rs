@@ -33,7 +33,7 @@ const MAX_RESPONSE_BYTES: usize = 1 << 20;
 const MAX_REASON_CHARS: usize = 1_000;
 
 /// A configured pre-receive hook.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct PreReceiveHook {
     kind: HookKind,
     /// Timeout for one run.
@@ -43,7 +43,7 @@ pub struct PreReceiveHook {
 }
 
 /// How the hook is invoked: as a program at an absolute path, or by an HTTP POST.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 enum HookKind {
     Program { path: String, max_memory: Option<ByteSize>, reaper: TaskTracker },
     Url(reqwest::Client, reqwest::Url),

@@ -3,7 +3,7 @@
 use super::*;
 use crate::push::testing::coordinator;
 use crate::push::{PushCoordinator, PushResult, PushSettings};
-use trued_db::pushes::turn;
+use trued_db::serving::pushes::turn;
 use trued_model::Timestamp;
 use trued_runtime::telemetry::metrics::Registry;
 use trued_testkit::agent::push::{ID, LOCKED_REF};
@@ -85,7 +85,7 @@ async fn results(started: PushResult) -> Vec<String> {
 
 /// Returns the push log after the held push as `pusher state base_version refs`, oldest first.
 async fn log(fleet: &TestFleet) -> Vec<String> {
-    let rows = pushes::list_history(fleet.db(), ID, i64::MAX, 100).await.unwrap();
+    let rows = trued_db::testing::push_log(fleet.db(), ID, i64::MAX, 100).await.unwrap();
     let entries = rows.iter().rev().skip(1).map(|row| {
         let names: Vec<_> = row.commands.iter().map(|command| command.name.to_string()).collect();
         let names = names.join(",").replace("refs/heads/", "");
@@ -248,7 +248,7 @@ on_each_engine! {
         let end = "SELECT next_router_until FROM repositories";
         let end: Timestamp = trued_db::testing::query(fleet.db(), end).scalar().await.unwrap();
         assert_eq!(push(&fleet, &[create("refs/heads/a")]).await[1], "ok refs/heads/a");
-        let rows = pushes::list_history(fleet.db(), ID, i64::MAX, 1).await.unwrap();
+        let rows = trued_db::testing::push_log(fleet.db(), ID, i64::MAX, 1).await.unwrap();
         assert!(rows[0].opened_at >= end, "opened at {:?}, before {end:?}", rows[0].opened_at);
     }
 

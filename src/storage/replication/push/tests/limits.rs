@@ -45,7 +45,7 @@ async fn refs_are_limited_by_their_inodes_and_the_size_of_the_repository() {
         let report = push(&fleet, &commands).await;
         assert!(report[1].contains(reason), "{}", report[1]);
     }
-    assert!(pushes::list_history(fleet.db(), ID, i64::MAX, 1).await.unwrap().is_empty());
+    assert!(trued_db::testing::push_log(fleet.db(), ID, i64::MAX, 1).await.unwrap().is_empty());
 }
 
 const REFUSED: &str = "storage limit reached: too large";

@@ -4,9 +4,9 @@ use super::*;
 use crate::push_recovery::{
     AdoptionOutcome, PushRecovery, RecoveryOutcome, RecoveryTimeouts, adopt,
 };
-use trued_db::history::{self, HistoryTable};
-use trued_db::pushes::PushHandle;
-use trued_db::revisions::{self, NewRevision};
+use trued_db::reconcile::history::{self, HistoryTable};
+use trued_db::reconcile::revisions::{self, NewRevision};
+use trued_db::serving::pushes::PushHandle;
 use trued_model::{ByteSize, Timestamp};
 
 async fn recover(fleet: &TestFleet) -> RecoveryOutcome {

@@ -4,7 +4,7 @@
 use super::*;
 use crate::push::{AccessCheck, AccessError, Submission, SubmitError, submit};
 use futures::future::BoxFuture;
-use trued_db::branch_rules;
+use trued_db::policy::branch_rules;
 use trued_model::fleet::ObjectFormat;
 use trued_model::id::RepositoryId;
 use trued_model::labels::Labels;
@@ -226,6 +226,6 @@ async fn submission_has_a_typed_result() {
         let result = submit_as(&fleet, None, invalid).await;
         assert!(matches!(result, Err(SubmitError::Invalid(_))), "{result:?}");
     }
-    let log = pushes::list_history(fleet.db(), ID, i64::MAX, 10).await.unwrap();
+    let log = trued_db::testing::push_log(fleet.db(), ID, i64::MAX, 10).await.unwrap();
     assert_eq!(log.iter().map(|row| row.pusher.as_str()).collect::<Vec<_>>(), ["p"]);
 }

@@ -11,7 +11,7 @@ use russh::keys::ssh_key::private::Ed25519Keypair;
 use std::collections::HashMap;
 use std::time::Duration;
 use tempfile::TempDir;
-use trued_db::ssh_keys::{self, NewSshKey};
+use trued_db::access::ssh_keys::{self, NewSshKey};
 use trued_runtime::http::TrustedRoots;
 use trued_runtime::shutdown::Shutdown;
 use trued_testkit::on_each_engine;

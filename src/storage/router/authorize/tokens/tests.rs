@@ -2,10 +2,9 @@
 
 use super::*;
 use crate::authorize::{AuthDecision, AuthTarget, Authorizer, ClientCredentials};
-use trued_db::credentials::{self, TokenKind};
-use trued_db::git_tokens::NewGitToken;
+use trued_db::access::tokens::NewToken;
 use trued_db::scratch::ScratchDatabase;
-use trued_model::permissions::Permissions;
+use trued_model::token::{GitScope, TokenKind, TokenScope};
 use trued_testkit::on_each_engine;
 
 pub(crate) const ADDRESS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
@@ -19,21 +18,21 @@ pub(crate) async fn create_token(
     pattern: &str,
     ttl: Option<Duration>,
 ) -> String {
-    let secret = git_token::encode(&[seed; 32]);
+    let secret = TokenKind::Git.encode(&[seed; 32]);
     let patterns = |level| if access == level { vec![pattern.to_owned()] } else { Vec::new() };
-    let new = NewGitToken {
+    let new = NewToken {
         name: &format!("t{seed}"),
-        user: "ci",
-        permissions: &Permissions {
+        scope: &TokenScope::Git(GitScope {
+            user: "ci".to_owned(),
             read: patterns(Access::Read),
             write: patterns(Access::Write),
             admin: patterns(Access::Admin),
-        },
-        hash: &git_token::hash(&secret).unwrap(),
+        }),
+        hash: &TokenKind::Git.hash(&secret).unwrap(),
         created_by: "local",
         ttl,
     };
-    git_tokens::create(db, &new).await.unwrap();
+    tokens::create(db, &new).await.unwrap();
     secret
 }
 
@@ -55,13 +54,13 @@ async fn can_read(cache: &CredentialCache, secret: &str) -> bool {
 on_each_engine! {
     async fn new_token_works_at_once_and_revoked_token_until_the_ttl(scratch) {
         let db = scratch.database();
-        let secret = git_token::encode(&[1; 32]);
+        let secret = TokenKind::Git.encode(&[1; 32]);
         let cache = new_cache(db);
         assert_eq!(cache.verify(&secret, Access::Read, ADDRESS).await, CredentialStatus::Invalid);
         assert!(cache.entries.lock().is_empty(), "invalid tokens must not use the cache");
         create_token(db, 1, Access::Write, "**", Some(Duration::from_hours(1))).await;
         assert!(can_read(&cache, &secret).await);
-        credentials::revoke(db, TokenKind::Git, "t1").await.unwrap();
+        tokens::revoke(db, TokenKind::Git, "t1").await.unwrap();
         assert!(can_read(&cache, &secret).await);
         age_entries(&cache, CACHE_TTL);
         assert_eq!(cache.verify(&secret, Access::Read, ADDRESS).await, CredentialStatus::Invalid);
@@ -71,11 +70,11 @@ on_each_engine! {
         assert_eq!(cache.verify(&expired, Access::Read, ADDRESS).await, CredentialStatus::Invalid);
 
         let unused = create_token(db, 3, Access::Write, "**", None).await;
-        let hash = git_token::hash(&unused).unwrap();
+        let hash = TokenKind::Git.hash(&unused).unwrap();
         for outdated in [true, false] {
-            let token = git_tokens::authenticate(db, &hash).await.unwrap().unwrap();
+            let token = tokens::authenticate_git(db, &hash).await.unwrap().unwrap();
             assert_eq!(token.usage_outdated, outdated);
-            git_tokens::record_use(db, &hash).await.unwrap();
+            tokens::record_use(db, TokenKind::Git, &hash).await.unwrap();
         }
         scratch.close().await;
     }
@@ -125,7 +124,7 @@ async fn flood_of_unknown_tokens_queues_and_does_not_delay_revocation() {
     let cache = new_cache(scratch.database());
     let secret = create_token(db, 1, Access::Write, "**", None).await;
     assert!(can_read(&cache, &secret).await);
-    credentials::revoke(db, TokenKind::Git, "t1").await.unwrap();
+    tokens::revoke(db, TokenKind::Git, "t1").await.unwrap();
     age_entries(&cache, CACHE_TTL);
     let _flood =
         cache.uncached_lookups.try_acquire_many(&Client::default(), MAX_UNCACHED_LOOKUPS).unwrap();

@@ -8,17 +8,18 @@ use std::sync::{Arc, OnceLock};
 use futures::future::{BoxFuture, try_join_all};
 use tokio::sync::oneshot;
 use tracing::Instrument as _;
-use trued_db::repositories::{self, RepositorySummary};
+use trued_db::storage::repositories::{self, RepositorySummary};
 use trued_model::client::Client;
-use trued_model::git_token::ANONYMOUS_USER;
 use trued_model::id::RepositoryId;
 use trued_model::labels::Labels;
+use trued_model::permissions::ANONYMOUS_USER;
 use trued_model::permissions::matches_glob;
 use trued_model::wire::content::{GitBytes, Page, Paged};
 use trued_replication::creation::fork::{ForkAccessCheck, ForkOptions};
 use trued_replication::push::{AccessCheck as _, AccessError};
 
 use super::listing::{FORGE_BATCH, MATCHED_BATCH, MAX_FORGE_QUESTIONS, MAX_MATCHED_NAMES};
+use super::repository::CreationRight;
 use super::{ContentError, ContentSession, NewRepository, RepositoryInfo};
 use crate::authorize::{Access, AuthDecision, AuthTarget, ClientCredentials};
 use crate::service::GitError;
@@ -87,8 +88,8 @@ impl ContentSession {
     pub async fn fork(&self, fork: NewFork) -> Result<RepositoryInfo, ContentError> {
         let source = self.id()?;
         let destination = Box::pin(self.authorize_name(fork.name)).await?;
-        let is_admin = destination.check_creation().await?;
-        destination.check_unrestricted(is_admin)?;
+        let right = destination.check_creation().await?;
+        destination.check_unrestricted(right)?;
         let branch = self.forked_branch(fork.refs).await?;
 
         let access = Arc::new(ForkAccess {
@@ -112,7 +113,7 @@ impl ContentSession {
                 hidden_refs: &dispatcher.settings.hide_refs,
                 user: &user,
                 reason: Some("forked through the content API"),
-                is_charged: !is_admin,
+                is_charged: right.is_charged(),
                 replication_factor: None,
                 labels: Labels::default(),
                 lfs: dispatcher.lfs.as_ref().map(|lfs| &lfs.store),
@@ -167,11 +168,11 @@ impl ContentSession {
     /// A fork's refs are not pushed, so it must not be a way around the limits on the client's
     /// pushes. The creator checks the branch rules and runs the hook, because only it knows the
     /// refs. It cannot run a hook that reads objects.
-    fn check_unrestricted(&self, is_admin: bool) -> Result<(), ContentError> {
+    fn check_unrestricted(&self, right: CreationRight) -> Result<(), ContentError> {
         let hook = self.dispatcher.push_coordinator.pre_receive_hook.as_ref();
         let message = if self.context.claim.ref_limit().is_some() {
             "a token that is limited to some refs cannot create a fork"
-        } else if !is_admin && hook.is_some_and(|hook| hook.needs_objects) {
+        } else if right != CreationRight::Admin && hook.is_some_and(|hook| hook.needs_objects) {
             "the pre-receive hook reads pushed objects, so a fork requires admin access to its \
              name: create an empty repository and push to it, or ask an operator to run \
              `trued repo fork`"

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use futures::future::try_join_all;
 use trued_db::Database;
-use trued_db::repositories::{self, RepositorySummary};
+use trued_db::storage::repositories::{self, RepositorySummary};
 use trued_model::fleet::is_repository_name;
 use trued_model::permissions::matches_glob;
 use trued_model::wire::content::Page;

@@ -1,8 +1,7 @@
 //! Describes, creates and removes a repository.
 
-use trued_db::audit::AuditEvent;
-use trued_db::repositories::{self, RepositorySummary};
-use trued_db::{DatabaseError, route_leases};
+use trued_db::DatabaseError;
+use trued_db::storage::repositories::{self, RepositorySummary, RequestedRemoval};
 use trued_model::fleet::ObjectFormat;
 use trued_model::id::RepositoryId;
 use trued_model::wire::content::{GitBytes, Identity, NewCommit};
@@ -57,39 +56,54 @@ pub struct NewRepository {
     pub auto_init: bool,
 }
 
+/// Why a client may create a repository.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum CreationRight {
+    /// It has [`Access::Admin`] to the name.
+    Admin,
+    /// It could create the repository by pushing, so the limits of such a push apply.
+    PushToCreate,
+}
+
+impl CreationRight {
+    pub(super) const fn is_charged(self) -> bool {
+        matches!(self, Self::PushToCreate)
+    }
+}
+
 impl ContentSession {
     pub async fn describe(&self) -> Result<RepositoryInfo, ContentError> {
         let info = self.summary().await?;
         Ok(RepositoryInfo { default_branch: self.head().await?.branch, ..info })
     }
 
-    /// Checks that the client has [`Access::Admin`], or could create the repository by pushing, and
-    /// returns whether it has the former. As for a push, the former name of another repository is
-    /// not free.
-    pub(super) async fn check_creation(&self) -> Result<bool, ContentError> {
-        let creator = &self.dispatcher.creator;
+    /// Checks that the client may create the repository. As for a push, the former name of another
+    /// repository is not free.
+    pub(super) async fn check_creation(&self) -> Result<CreationRight, ContentError> {
         let claim = &self.context.claim;
         Box::pin(claim.recheck(self.auth_target())).await?;
-        let is_admin = Box::pin(claim.allows(Access::Admin, self.auth_target())).await;
-        let may_push_to_create = creator.enabled && claim.ref_limit().is_none();
-        if !is_admin && !may_push_to_create {
+        let right = if Box::pin(claim.allows(Access::Admin, self.auth_target())).await {
+            CreationRight::Admin
+        } else if self.dispatcher.settings.auto_create && claim.ref_limit().is_none() {
+            CreationRight::PushToCreate
+        } else {
             let message = "creating a repository requires admin access to its name";
             return Err(ContentError::Rejected(message.to_owned()));
-        }
+        };
         if self.exists() {
             return Err(ContentError::name_taken());
         }
-        Ok(is_admin)
+        Ok(right)
     }
 
     /// Creates an empty repository, if the client may.
     pub async fn create(&self, options: NewRepository) -> Result<RepositoryInfo, ContentError> {
-        let is_admin = self.check_creation().await?;
+        let right = self.check_creation().await?;
         let request = CreateRequest {
             name: &self.name,
             user: self.user(),
             object_format: options.format,
-            is_charged: !is_admin,
+            is_charged: right.is_charged(),
             reason: "created through the content API",
         };
         if !Box::pin(self.dispatcher.creator.create_new(request)).await? {
@@ -131,21 +145,13 @@ impl ContentSession {
             return Err(ContentError::Conflict(message));
         }
         let db = &self.dispatcher.creator.database;
-        let replicas = repositories::replicas_of(db, &[id]).await?.len();
-        let audited = db.with_audit(&AuditEvent {
-            actor: self.user(),
-            action: "repo.remove",
-            subject: &self.name,
-            reason: Some("deleted through the content API"),
-            detail: serde_json::json!({ "id": id, "replicas": replicas }),
-        });
-        Box::pin(repositories::remove(&audited, id)).await.map_err(|error| match error {
+        let removal = RequestedRemoval::prepare(db, id, &self.name).await?;
+        let commit = removal.commit(db, self.user(), "deleted through the content API");
+        Box::pin(commit).await.map_err(|error| match error {
             DatabaseError::Rejected(_) => ContentError::Git(GitError::NotFound),
             // The transaction may have committed.
             error => ContentError::OutcomeUnknown(ContentError::from(error).to_string()),
-        })?;
-        Box::pin(route_leases::wait_for_outdated(db, id)).await;
-        Ok(())
+        })
     }
 
     /// Like [`Self::describe`], without the default branch.

@@ -3,9 +3,10 @@
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap};
-use std::fmt::Write as _;
 
 use bytes::Bytes;
+use gix_object::tree::name_order;
+use trued_git::tree::{RawEntry, split_entry};
 use trued_model::ByteSize;
 use trued_model::fleet::ObjectFormat;
 use trued_model::wire::content::{Commit, DirectorySize, FileMode, NewCommit, TreeEntry, TreePath};
@@ -102,7 +103,7 @@ impl Directories {
     /// files.
     fn entries(&self, path: &[u8]) -> Result<Entries<'_>, ContentError> {
         let tree = self.trees.get(path).ok_or_else(ContentError::unexpected_answer)?;
-        parse_tree(tree, self.format.hex_len() / 2).ok_or_else(|| {
+        parse_tree(tree, self.format).ok_or_else(|| {
             let path = String::from_utf8_lossy(path);
             ContentError::Invalid(format!("the tree at /{path} is malformed: change it with Git"))
         })
@@ -126,14 +127,12 @@ impl Entry<'_> {
 }
 
 /// Returns `None` if the tree is malformed or has a name twice.
-fn parse_tree(mut rest: &[u8], id_len: usize) -> Option<Entries<'_>> {
+fn parse_tree(mut rest: &[u8], format: ObjectFormat) -> Option<Entries<'_>> {
     let mut entries = Entries::new();
     while !rest.is_empty() {
-        let (header, tail) = rest.split_at(rest.iter().position(|byte| *byte == 0)?);
-        let (octal, name) = header.split_at(header.iter().position(|byte| *byte == b' ')?);
-        let (id, tail) = tail[1..].split_at_checked(id_len)?;
-        let entry = Entry { mode: FileMode::parse(octal)?, octal, id: Cow::Borrowed(id) };
-        if entries.insert(&name[1..], entry).is_some() {
+        let (RawEntry { mode, octal, name, id }, tail) = split_entry(rest, format)?;
+        let entry = Entry { mode, octal, id: Cow::Borrowed(id.as_bytes()) };
+        if entries.insert(name, entry).is_some() {
             return None;
         }
         rest = tail;
@@ -141,13 +140,11 @@ fn parse_tree(mut rest: &[u8], id_len: usize) -> Option<Entries<'_>> {
     Some(entries)
 }
 
+/// The encoder of gix would respell a mode such as `0100644`.
 fn encode_tree(entries: Entries<'_>) -> Vec<u8> {
-    // Git sorts a directory as if its name ended in a slash.
-    fn sort_key(name: &[u8], mode: FileMode) -> impl Iterator<Item = u8> {
-        name.iter().copied().chain((mode == FileMode::Directory).then_some(b'/'))
-    }
+    let is_tree = |entry: &Entry<'_>| entry.mode == FileMode::Directory;
     let mut sorted: Vec<_> = entries.into_iter().collect();
-    sorted.sort_by(|one, other| sort_key(one.0, one.1.mode).cmp(sort_key(other.0, other.1.mode)));
+    sorted.sort_by(|one, other| name_order(one.0, is_tree(&one.1), other.0, is_tree(&other.1)));
     let mut tree = Vec::new();
     for (name, entry) in sorted {
         tree.extend_from_slice(entry.octal);
@@ -178,9 +175,9 @@ pub(super) fn build_commit(
     let root = editor.edit_directory(directories.entries(b"")?, edits, 0)?;
     let Editor { mut pack, mut files, .. } = editor;
     files.sort_by(|one, other| one.path.cmp(&other.path));
-    let tree = hex(&pack.add(ObjectKind::Tree, &root)?);
+    let tree = hex::encode(pack.add(ObjectKind::Tree, &root)?);
     let parents: Vec<String> = parent.into_iter().collect();
-    let id = hex(&pack.add(ObjectKind::Commit, &commit.encode(&tree, &parents))?);
+    let id = hex::encode(pack.add(ObjectKind::Commit, &commit.encode(&tree, &parents))?);
     Ok(BuiltCommit { commit: commit.into_commit(id, tree, parents), files, pack: pack.finish()? })
 }
 
@@ -267,7 +264,7 @@ impl<'a> Editor<'a> {
         }
         let id = self.pack.add(ObjectKind::Blob, content)?;
         let size = Some(ByteSize::from_usize(content.len()));
-        self.files.push(TreeEntry { path, mode, id: hex(&id), size });
+        self.files.push(TreeEntry { path, mode, id: hex::encode(&id), size });
         Ok(Some(Entry::new(mode, id)))
     }
 }
@@ -287,7 +284,7 @@ fn check_precondition(old: Option<&Entry<'_>>, edit: &FileEdit) -> Result<(), Co
             Err(ContentError::Invalid(format!("{path} exists, and \"sha\" wasn't supplied")))
         }
         (_, ExpectedFile::Blob(id))
-            if !old.is_some_and(|old| hex(&old.id).eq_ignore_ascii_case(id)) =>
+            if !old.is_some_and(|old| hex::encode(&old.id).eq_ignore_ascii_case(id)) =>
         {
             Err(ContentError::Conflict(format!("{path} does not match {id:.64}")))
         }
@@ -297,13 +294,6 @@ fn check_precondition(old: Option<&Entry<'_>>, edit: &FileEdit) -> Result<(), Co
 
 fn not_found(edit: &FileEdit) -> ContentError {
     ContentError::NotFound(format!("{} does not exist", edit.path))
-}
-
-fn hex(id: &[u8]) -> String {
-    id.iter().fold(String::new(), |mut text, byte| {
-        let _ = write!(text, "{byte:02x}");
-        text
-    })
 }
 
 impl From<Declined> for ContentError {

@@ -14,7 +14,10 @@ use super::{
     open_first_batch,
 };
 use crate::engine::transaction::Tx;
-use crate::{Database, DatabaseError, Result, SqlContext, goals};
+use crate::engine::values::Ids;
+use crate::reconcile::goals;
+use crate::webhook_events::fleet::{FindingChange, add_findings};
+use crate::{Database, DatabaseError, Result};
 
 /// A timestamp this far in the future predates a backward clock step. Concurrent writes are ahead
 /// by less.
@@ -91,6 +94,7 @@ async fn merge(
     let open_context = OpenContext { evaluation, now, sequence, breaker };
     let FirstBatch { opened, is_flood } =
         open_first_batch(tx, params, count, &open_context).await?;
+    add_findings(tx, &params.goal, FindingChange::Closed { count: closed, at: now }).await?;
 
     let RowCounts { returned, truncated, .. } = count;
     let merged = MergeSummary { evaluation, returned, truncated, opened, closed, changed };
@@ -133,8 +137,7 @@ async fn backdate_repairs(tx: &mut Tx, params: &MergeParams, now: Timestamp) -> 
     .bind(params.started_at - Duration::from_millis(1))
     .bind(Millis::from(CLOCK_STEP_THRESHOLD))
     .execute()
-    .await
-    .sql_context("adjusting repair times after a backward clock step")?;
+    .await?;
     Ok(())
 }
 
@@ -158,7 +161,6 @@ async fn begin_evaluation(
     .bind(count.truncated)
     .scalar()
     .await
-    .sql_context("recording an evaluation")
 }
 
 /// Closes findings that were not returned. A running attempt is left alone and ends as stale.
@@ -167,7 +169,6 @@ async fn begin_evaluation(
 /// however, repaired findings are closed to make space; most are resolved and the others reopen
 /// when returned. Otherwise repairs would stop after the first set of findings.
 async fn close(tx: &mut Tx, params: &MergeParams, count: RowCounts, now: Timestamp) -> Result<i64> {
-    let context = "closing resolved findings";
     if count.truncated && count_open(tx, params).await? < params.max_findings {
         return Ok(0);
     }
@@ -190,8 +191,7 @@ async fn close(tx: &mut Tx, params: &MergeParams, count: RowCounts, now: Timesta
         .bind(params.started_at)
         .uncached()
         .execute()
-        .await
-        .sql_context(context)?;
+        .await?;
     if archived == 0 {
         // The common case, which needs no second join of both sets.
         return Ok(0);
@@ -210,8 +210,7 @@ async fn close(tx: &mut Tx, params: &MergeParams, count: RowCounts, now: Timesta
         .bind(params.started_at)
         .uncached()
         .execute()
-        .await
-        .sql_context(context)?;
+        .await?;
     if archived != deleted {
         return Err(DatabaseError::InvalidData(format!(
             "archived {archived} findings but closed {deleted}: findings of {} were closed \
@@ -280,8 +279,7 @@ async fn update_changed(tx: &mut Tx, params: &MergeParams) -> Result<i64> {
         .bind(&params.repair)
         .uncached()
         .execute()
-        .await
-        .sql_context("updating changed findings")?;
+        .await?;
     Ok(i64::try_from(changed).unwrap_or(i64::MAX))
 }
 
@@ -292,42 +290,26 @@ async fn update_changed(tx: &mut Tx, params: &MergeParams) -> Result<i64> {
 /// counts. The number of differing refs is not a measure of progress, because every push changes
 /// it.
 async fn credit_progress(tx: &mut Tx, params: &MergeParams, now: Timestamp) -> Result<()> {
-    let sql = tx.engine().sql(
-        r"/* findings::credit_progress, sqlite */
-          UPDATE findings
-             SET tries = 0,
-                 state = 'ready',
-                 deferral = NULL,
-                 repaired_at = NULL,
-                 next_at = $3
-           WHERE goal = $1
-             AND repaired_at IS NOT NULL
-             AND repaired_at < $2
-             AND repair = $4
-             AND EXISTS (SELECT 1
-                           FROM incoming i
-                          WHERE i.subject = findings.subject
-                            AND (i.evidence->>'countable' > findings.evidence->>'countable'
-                                 OR i.evidence->>'racks' > findings.evidence->>'racks'
-                                 OR i.evidence->>'progress' > findings.evidence->>'progress'))",
-        r"/* findings::credit_progress, postgres */
-          UPDATE findings
-             SET tries = 0,
-                 state = 'ready',
-                 deferral = NULL,
-                 repaired_at = NULL,
-                 next_at = $3
-           WHERE goal = $1
-             AND repaired_at IS NOT NULL
-             AND repaired_at < $2
-             AND repair = $4
-             AND EXISTS (SELECT 1
-                           FROM incoming i
-                          WHERE i.subject = findings.subject
-                            AND (i.evidence->'countable' > findings.evidence->'countable'
-                                 OR i.evidence->'racks' > findings.evidence->'racks'
-                                 OR i.evidence->'progress' > findings.evidence->'progress'))",
-    );
+    let sql = r"/* findings::credit_progress */
+        UPDATE findings
+           SET tries = 0,
+               state = 'ready',
+               deferral = NULL,
+               repaired_at = NULL,
+               next_at = $3
+         WHERE goal = $1
+           AND repaired_at IS NOT NULL
+           AND repaired_at < $2
+           AND repair = $4
+           AND EXISTS (SELECT 1
+                         FROM incoming i
+                        WHERE i.subject = findings.subject
+                          AND ({sqlite: i.evidence->>'countable' > findings.evidence->>'countable'
+                                     OR i.evidence->>'racks' > findings.evidence->>'racks'
+                                     OR i.evidence->>'progress' > findings.evidence->>'progress'}
+                               {postgres: i.evidence->'countable' > findings.evidence->'countable'
+                                       OR i.evidence->'racks' > findings.evidence->'racks'
+                                       OR i.evidence->'progress' > findings.evidence->'progress'}))";
     tx.query(sql)
         .bind(&params.goal)
         .bind(params.started_at)
@@ -335,8 +317,7 @@ async fn credit_progress(tx: &mut Tx, params: &MergeParams, now: Timestamp) -> R
         .bind(&params.repair)
         .uncached()
         .execute()
-        .await
-        .sql_context("checking repaired findings for progress")?;
+        .await?;
     Ok(())
 }
 
@@ -344,49 +325,27 @@ async fn credit_progress(tx: &mut Tx, params: &MergeParams, now: Timestamp) -> R
 /// when the evaluation began. The next evaluation would otherwise see no increase and count the
 /// attempt as ineffective.
 async fn postpone_progress(tx: &mut Tx, params: &MergeParams) -> Result<()> {
-    let sql = tx.engine().sql(
-        r"/* findings::postpone_progress, sqlite */
-          UPDATE incoming AS i
-             SET evidence = f.evidence
-            FROM findings f
-           WHERE f.id IN (SELECT finding_id
-                            FROM attempts
-                           WHERE goal = $1
-                           UNION ALL
-                          SELECT id
-                            FROM findings
-                           WHERE goal = $1
-                             AND repaired_at IS NOT NULL
-                             AND repaired_at >= $2)
-             AND i.subject = f.subject
-             AND (i.evidence->>'countable' > f.evidence->>'countable'
-                  OR i.evidence->>'racks' > f.evidence->>'racks'
-                  OR i.evidence->>'progress' > f.evidence->>'progress')",
-        r"/* findings::postpone_progress, postgres */
-          UPDATE incoming AS i
-             SET evidence = f.evidence
-            FROM findings f
-           WHERE f.id = ANY (ARRAY(SELECT finding_id
-                                     FROM attempts
-                                    WHERE goal = $1
-                                    UNION ALL
-                                   SELECT id
-                                     FROM findings
-                                    WHERE goal = $1
-                                      AND repaired_at IS NOT NULL
-                                      AND repaired_at >= $2))
-             AND i.subject = f.subject
-             AND (i.evidence->'countable' > f.evidence->'countable'
-                  OR i.evidence->'racks' > f.evidence->'racks'
-                  OR i.evidence->'progress' > f.evidence->'progress')",
-    );
-    tx.query(sql)
-        .bind(&params.goal)
-        .bind(params.started_at)
-        .uncached()
-        .execute()
-        .await
-        .sql_context("checking running repairs for progress")?;
+    let sql = r"/* findings::postpone_progress */
+        UPDATE incoming AS i
+           SET evidence = f.evidence
+          FROM findings f
+         WHERE f.id {IN (SELECT finding_id
+                           FROM attempts
+                          WHERE goal = $1
+                          UNION ALL
+                         SELECT id
+                           FROM findings
+                          WHERE goal = $1
+                            AND repaired_at IS NOT NULL
+                            AND repaired_at >= $2)}
+           AND i.subject = f.subject
+           AND ({sqlite: i.evidence->>'countable' > f.evidence->>'countable'
+                      OR i.evidence->>'racks' > f.evidence->>'racks'
+                      OR i.evidence->>'progress' > f.evidence->>'progress'}
+                {postgres: i.evidence->'countable' > f.evidence->'countable'
+                        OR i.evidence->'racks' > f.evidence->'racks'
+                        OR i.evidence->'progress' > f.evidence->'progress'})";
+    tx.query(sql).bind(&params.goal).bind(params.started_at).uncached().execute().await?;
     Ok(())
 }
 
@@ -394,7 +353,6 @@ async fn postpone_progress(tx: &mut Tx, params: &MergeParams) -> Result<()> {
 /// was read but was still returned. Runs one statement per distinct count and never reads
 /// unrepaired findings.
 async fn record_ineffective(tx: &mut Tx, params: &MergeParams, now: Timestamp) -> Result<()> {
-    let context = "recording ineffective attempts";
     let before = params.started_at - params.lag;
     let counts: Vec<i32> = tx
         .query(
@@ -409,37 +367,40 @@ async fn record_ineffective(tx: &mut Tx, params: &MergeParams, now: Timestamp) -
         .bind(&params.goal)
         .bind(before)
         .scalars()
-        .await
-        .sql_context(context)?;
+        .await?;
 
+    let mut stuck = Vec::new();
     for count in counts {
         let StateAfterAttempt { state, deferral, next_at } =
             state_after_ineffective(params, count + 1, now);
-        tx.query(
-            r"/* findings::record_ineffective */
-              UPDATE findings
-                 SET ineffective = ineffective + 1,
-                     repaired_at = NULL,
-                     state = $4,
-                     deferral = $5,
-                     next_at = $6
-               WHERE goal = $1
-                 AND repaired_at IS NOT NULL
-                 AND repaired_at < $2
-                 AND ineffective = $3
-                 AND EXISTS (SELECT 1 FROM incoming i WHERE i.subject = findings.subject)",
-        )
-        .bind(&params.goal)
-        .bind(before)
-        .bind(count)
-        .bind(state)
-        .bind(Json(&deferral))
-        .bind(next_at)
-        .execute()
-        .await
-        .sql_context(context)?;
+        let sql = r"/* findings::record_ineffective */
+            UPDATE findings
+               SET ineffective = ineffective + 1,
+                   repaired_at = NULL,
+                   state = $4,
+                   deferral = $5,
+                   next_at = $6
+             WHERE goal = $1
+               AND repaired_at IS NOT NULL
+               AND repaired_at < $2
+               AND ineffective = $3
+               AND EXISTS (SELECT 1 FROM incoming i WHERE i.subject = findings.subject)
+            RETURNING id";
+        let ids: Vec<i64> = tx
+            .query(sql)
+            .bind(&params.goal)
+            .bind(before)
+            .bind(count)
+            .bind(state)
+            .bind(Json(&deferral))
+            .bind(next_at)
+            .scalars()
+            .await?;
+        if state == FindingState::Stuck {
+            stuck.extend(ids);
+        }
     }
-    Ok(())
+    add_findings(tx, &params.goal, FindingChange::Stuck(&Ids(stuck))).await
 }
 
 struct StateAfterAttempt {
@@ -484,7 +445,6 @@ async fn end_evaluation(
     state: GoalState,
     duration: Duration,
 ) -> Result<()> {
-    let context = "recording an evaluation";
     tx.query(
         r"/* findings::end_evaluation */
           UPDATE evaluations
@@ -498,8 +458,7 @@ async fn end_evaluation(
     .bind(merged.closed)
     .bind(merged.changed)
     .execute()
-    .await
-    .sql_context(context)?;
+    .await?;
 
     tx.query(
         r"/* findings::update_goal_state */
@@ -524,7 +483,6 @@ async fn end_evaluation(
     .bind(merged.truncated)
     .bind(&params.digest)
     .execute()
-    .await
-    .sql_context(context)?;
+    .await?;
     Ok(())
 }

@@ -10,9 +10,11 @@ use trued_model::goal::SubjectKind;
 use trued_model::step::Step;
 
 use super::MergeParams;
+use crate::Result;
 use crate::engine::transaction::Tx;
 use crate::engine::values::Ids;
-use crate::{Result, SqlContext, circuit_breakers, storage_limits};
+use crate::policy::storage_limits;
+use crate::reconcile::circuit_breakers::{self, COUNTER_VALUE};
 
 /// Checks both breakers and returns the name of a tripped one.
 pub(super) async fn check(
@@ -93,8 +95,7 @@ async fn clear_stale_approval(tx: &mut Tx, params: &MergeParams) -> Result<()> {
     .bind(&params.goal)
     .bind(&params.digest)
     .execute()
-    .await
-    .sql_context("clearing circuit breaker approvals of a changed goal")?;
+    .await?;
     Ok(())
 }
 
@@ -148,14 +149,7 @@ async fn population_of(tx: &mut Tx, kind: SubjectKind) -> Result<i64> {
 }
 
 async fn counter_value(tx: &mut Tx, name: &str) -> Result<i64> {
-    tx.query(
-        r"/* findings::population */
-          SELECT COALESCE((SELECT value FROM counters WHERE name = $1), 0)",
-    )
-    .bind(name)
-    .scalar()
-    .await
-    .sql_context("reading a counter")
+    tx.query(COUNTER_VALUE).bind(name).scalar().await
 }
 
 /// Returns the fileservers whose state explains findings: those being evacuated or retired, and
@@ -174,8 +168,7 @@ async fn explaining_fileservers(tx: &mut Tx) -> Result<Ids> {
                                        WHERE b.name = 'offline' AND b.tripped))",
         )
         .scalars()
-        .await
-        .sql_context("listing fileservers that explain findings")?;
+        .await?;
     Ok(Ids(ids))
 }
 
@@ -202,7 +195,6 @@ async fn recovering_fileserver(tx: &mut Tx) -> Result<Option<i64>> {
     .uncached()
     .optional_scalar()
     .await
-    .sql_context("finding the fileserver that is catching up")
 }
 
 /// Counts the findings that no fileserver explains. If the repair adds replicas, a raised
@@ -216,72 +208,38 @@ async fn count_unexplained(
     step: Option<Step>,
 ) -> Result<i64> {
     // The unary plus stops SQLite from probing every fileserver for each row.
-    let sql = tx.engine().sql(
-        r"/* findings::count_unexplained, sqlite */
-          SELECT count(*)
-            FROM incoming i
-           WHERE NOT COALESCE(i.fileserver_id IN (SELECT value FROM json_each($1)), FALSE)
-             AND CASE
-                   WHEN i.fileserver_id IS NULL
-                        AND EXISTS (SELECT 1
-                                      FROM replicas r
-                                     WHERE r.repository_id = i.repository_id
-                                       AND +r.fileserver_id IN (SELECT value FROM json_each($1)))
-                   THEN FALSE
-                   WHEN $3
-                   THEN (SELECT p.voter_count < p.replication_factor
-                           FROM repositories p
-                          WHERE p.id = i.repository_id) IS NOT TRUE
-                   ELSE TRUE
-                 END
-             AND CASE
-                   WHEN $4
-                   THEN (SELECT r.state IN ('leaving', 'removing')
-                           FROM replicas r
-                          WHERE r.repository_id = i.repository_id
-                            AND r.fileserver_id = i.fileserver_id) IS NOT TRUE
-                   ELSE TRUE
-                 END
-             AND NOT EXISTS (SELECT 1
-                               FROM replicas r
-                              WHERE r.repository_id = i.repository_id
-                                AND r.fileserver_id = $2
-                                AND NOT r.in_sync
-                                AND r.state <> 'creating'
-                                AND COALESCE(i.fileserver_id, $2) = $2)",
-        r"/* findings::count_unexplained, postgres */
-          SELECT count(*)
-            FROM incoming i
-           WHERE NOT COALESCE(i.fileserver_id = ANY($1), FALSE)
-             AND CASE
-                   WHEN i.fileserver_id IS NULL
-                        AND EXISTS (SELECT 1
-                                      FROM replicas r
-                                     WHERE r.repository_id = i.repository_id
-                                       AND r.fileserver_id = ANY($1))
-                   THEN FALSE
-                   WHEN $3
-                   THEN (SELECT p.voter_count < p.replication_factor
-                           FROM repositories p
-                          WHERE p.id = i.repository_id) IS NOT TRUE
-                   ELSE TRUE
-                 END
-             AND CASE
-                   WHEN $4
-                   THEN (SELECT r.state IN ('leaving', 'removing')
-                           FROM replicas r
-                          WHERE r.repository_id = i.repository_id
-                            AND r.fileserver_id = i.fileserver_id) IS NOT TRUE
-                   ELSE TRUE
-                 END
-             AND NOT EXISTS (SELECT 1
-                               FROM replicas r
-                              WHERE r.repository_id = i.repository_id
-                                AND r.fileserver_id = $2
-                                AND NOT r.in_sync
-                                AND r.state <> 'creating'
-                                AND COALESCE(i.fileserver_id, $2) = $2)",
-    );
+    let sql = r"/* findings::count_unexplained */
+        SELECT count(*)
+          FROM incoming i
+         WHERE NOT COALESCE(i.fileserver_id {IN $1}, FALSE)
+           AND CASE
+                 WHEN i.fileserver_id IS NULL
+                      AND EXISTS (SELECT 1
+                                    FROM replicas r
+                                   WHERE r.repository_id = i.repository_id
+                                     AND {sqlite: +}r.fileserver_id {IN $1})
+                 THEN FALSE
+                 WHEN $3
+                 THEN (SELECT p.voter_count < p.replication_factor
+                         FROM repositories p
+                        WHERE p.id = i.repository_id) IS NOT TRUE
+                 ELSE TRUE
+               END
+           AND CASE
+                 WHEN $4
+                 THEN (SELECT r.state IN ('leaving', 'removing')
+                         FROM replicas r
+                        WHERE r.repository_id = i.repository_id
+                          AND r.fileserver_id = i.fileserver_id) IS NOT TRUE
+                 ELSE TRUE
+               END
+           AND NOT EXISTS (SELECT 1
+                             FROM replicas r
+                            WHERE r.repository_id = i.repository_id
+                              AND r.fileserver_id = $2
+                              AND NOT r.in_sync
+                              AND r.state <> 'creating'
+                              AND COALESCE(i.fileserver_id, $2) = $2)";
     tx.query(sql)
         .bind(explaining_fileservers)
         .bind(recovering_fileserver)
@@ -290,7 +248,6 @@ async fn count_unexplained(
         .uncached()
         .scalar()
         .await
-        .sql_context("counting unexplained findings")
 }
 
 /// Returns the reason to trip the removal breaker, if too many removals are not explained by an
@@ -321,8 +278,7 @@ async fn removal_trip_reason(tx: &mut Tx, returned: i64) -> Result<Option<String
         )
         .uncached()
         .scalar()
-        .await
-        .sql_context("counting unexplained removals")?;
+        .await?;
     Ok((unexplained > limit)
         .then(|| format!("{unexplained} unexplained removals exceed the limit of {limit}")))
 }
@@ -346,7 +302,6 @@ async fn hold(tx: &mut Tx, params: &MergeParams, name: &str) -> Result<()> {
     .bind(name)
     .bind(Json(circuit_breakers::deferral_for(name)))
     .execute()
-    .await
-    .sql_context("holding a goal's findings")?;
+    .await?;
     Ok(())
 }

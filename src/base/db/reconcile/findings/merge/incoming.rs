@@ -4,18 +4,16 @@
 //! outgrow the engine's small cache of temporary pages and slow down every further insert.
 
 use sqlx::PgConnection;
+use sqlx::error::ErrorKind;
 use sqlx::types::Json;
 use trued_model::finding::{DUPLICATE_SUBJECT_HINT, PlanHints, PriorityClass, Violation};
 
 use crate::engine::transaction::Tx;
-use crate::{DatabaseError, Engine, Result, SqlContext};
+use crate::error::SqlContext;
+use crate::{DatabaseError, Engine, Result};
 
 /// Row count from which the query planner needs statistics for the table.
 const ANALYZE_THRESHOLD: i64 = 1_000;
-
-/// SQLSTATE `unique_violation`.
-const POSTGRES_UNIQUE_VIOLATION: &str = "23505";
-const SQLITE_CONSTRAINT_UNIQUE: &str = "2067";
 
 /// A violation as stored in the temporary table.
 #[derive(serde::Serialize)]
@@ -54,36 +52,19 @@ impl<'a> IncomingRow<'a> {
 pub(super) async fn create(tx: &mut Tx) -> Result<()> {
     // A merge that was interrupted between its two commits leaves the table on its connection.
     discard(tx).await?;
-    let sql = tx.engine().sql(
-        r"/* findings::collect, sqlite */
-          CREATE TEMP TABLE incoming (
-              arrival INTEGER PRIMARY KEY,
-              subject TEXT NOT NULL,
-              repository_id BIGINT,
-              fileserver_id BIGINT,
-              priority_class BIGINT NOT NULL,
-              priority INTEGER NOT NULL,
-              reason TEXT,
-              hints TEXT NOT NULL,
-              evidence TEXT NOT NULL
-          )",
-        r"/* findings::collect, postgres */
-          CREATE TEMP TABLE incoming (
-              subject TEXT NOT NULL,
-              repository_id BIGINT,
-              fileserver_id BIGINT,
-              priority_class BIGINT NOT NULL,
-              priority INTEGER NOT NULL,
-              reason TEXT,
-              hints JSONB NOT NULL,
-              evidence JSONB NOT NULL
-          )",
-    );
-    tx.query(sql)
-        .uncached()
-        .execute()
-        .await
-        .sql_context("creating a temporary table for evaluation rows")?;
+    let sql = r"/* findings::collect */
+        CREATE TEMP TABLE incoming (
+            {sqlite: arrival INTEGER PRIMARY KEY,}
+            subject TEXT NOT NULL,
+            repository_id BIGINT,
+            fileserver_id BIGINT,
+            priority_class BIGINT NOT NULL,
+            priority INTEGER NOT NULL,
+            reason TEXT,
+            hints {sqlite: TEXT} {postgres: JSONB} NOT NULL,
+            evidence {sqlite: TEXT} {postgres: JSONB} NOT NULL
+        )";
+    tx.query(sql).uncached().execute().await?;
     Ok(())
 }
 
@@ -94,7 +75,7 @@ pub(super) async fn discard(tx: &mut Tx) -> Result<()> {
         return Ok(());
     }
     let sql = "/* findings::discard_incoming, postgres */ DISCARD TEMP";
-    tx.query(sql).execute().await.sql_context("discarding evaluation rows")?;
+    tx.query(sql).execute().await?;
     Ok(())
 }
 
@@ -107,20 +88,20 @@ pub(super) async fn add(
     existing_in_goal: Option<&str>,
 ) -> Result<u64> {
     let rows: Vec<_> = rows.iter().map(|row| IncomingRow::new(row, last_replicas)).collect();
-    let added = match tx {
+    match tx {
         Tx::Postgres(transaction, handle, _) => {
-            handle.run(add_as_arrays(transaction, &rows, existing_in_goal)).await
+            let added = handle.run(add_as_arrays(transaction, &rows, existing_in_goal)).await;
+            added.sql_context("collecting an evaluation's rows")
         }
         _ => add_as_json(tx, &rows, existing_in_goal).await,
-    };
-    added.sql_context("collecting an evaluation's rows")
+    }
 }
 
 async fn add_as_json(
     tx: &mut Tx,
     rows: &[IncomingRow<'_>],
     existing_in_goal: Option<&str>,
-) -> sqlx::Result<u64> {
+) -> Result<u64> {
     tx.query(
         r"/* findings::add, sqlite */
           INSERT INTO incoming
@@ -231,42 +212,33 @@ pub(super) async fn index(tx: &mut Tx, row_count: i64) -> Result<()> {
         .uncached()
         .execute()
         .await;
-    if indexed.as_ref().is_err_and(is_unique_violation) {
+    if indexed.as_ref().is_err_and(|error| error.kind() == Some(ErrorKind::UniqueViolation)) {
         return Err(duplicate_error(tx).await?);
     }
-    indexed.sql_context("indexing an evaluation's rows")?;
+    indexed?;
 
-    let Tx::Postgres(transaction, ..) = tx else { return Ok(()) };
-    if row_count < ANALYZE_THRESHOLD {
+    if tx.engine() == Engine::Sqlite || row_count < ANALYZE_THRESHOLD {
         return Ok(());
     }
-    sqlx::query("/* findings::analyze, postgres */ ANALYZE incoming")
-        .persistent(false)
-        .execute(&mut **transaction)
-        .await
-        .sql_context("analyzing an evaluation's rows")?;
+    tx.query("/* findings::analyze, postgres */ ANALYZE incoming").uncached().execute().await?;
     Ok(())
 }
 
 /// Disables nested loops, because joins with this table always involve whole sets. PostgreSQL's
 /// estimate of a goal's findings lags, and once caused three lookups for each of 380,000 rows.
 pub(super) async fn configure_planner(tx: &mut Tx) -> Result<()> {
-    let Tx::Postgres(transaction, ..) = tx else { return Ok(()) };
-    sqlx::query(
+    if tx.engine() == Engine::Sqlite {
+        return Ok(());
+    }
+    tx.query(
         r"/* findings::configure_planner, postgres */
           SELECT set_config('enable_nestloop', 'off', true),
                  set_config('work_mem', '64MB', true),
                  set_config('jit', 'off', true)",
     )
-    .execute(&mut **transaction)
-    .await
-    .sql_context("configuring the planner for a merge")?;
+    .execute()
+    .await?;
     Ok(())
-}
-
-fn is_unique_violation(error: &sqlx::Error) -> bool {
-    let code = error.as_database_error().and_then(sqlx::error::DatabaseError::code);
-    matches!(code.as_deref(), Some(POSTGRES_UNIQUE_VIOLATION | SQLITE_CONSTRAINT_UNIQUE))
 }
 
 /// Builds an error that names a duplicate subject.
@@ -283,8 +255,7 @@ async fn duplicate_error(tx: &mut Tx) -> Result<DatabaseError> {
         )
         .uncached()
         .optional_scalar()
-        .await
-        .sql_context("finding a duplicate subject")?;
+        .await?;
     let subject = duplicate.as_deref().unwrap_or("a subject");
     Ok(DatabaseError::Rejected(format!(
         "{subject} was returned twice in one evaluation: {DUPLICATE_SUBJECT_HINT}"

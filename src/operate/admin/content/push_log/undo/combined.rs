@@ -5,7 +5,7 @@
 //! goes back only as far as that push's value, because going further would discard it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use trued_db::pushes::PushRecord;
+use trued_db::serving::pushes::PushRecord;
 use trued_model::checksum::RefTarget;
 use trued_model::push::UndoPlan;
 use trued_model::wire::push::{RefCommand, RefName};
@@ -109,9 +109,9 @@ impl<'a> CombinedPushes<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use trued_db::report::rows::PushState;
     use trued_model::Timestamp;
     use trued_model::id::RepositoryId;
-    use trued_model::report::PushState;
 
     fn main_ref() -> RefName {
         RefName("refs/heads/main".into())

@@ -135,7 +135,7 @@ mod tests {
         );
         outcome.eligible_fileservers = Some(2);
         let expected = "; 3 replicas requested but only 2 fileservers can store one: add a \
-                        fileserver, or `trued repo set-replicas a 2`";
+                        fileserver, or `trued repo set a --replicas 2`";
         assert_eq!(outcome.format_missing(), expected);
     }
 }

@@ -4,7 +4,6 @@ use crate::output::format_rounded_size;
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 use std::io::IsTerminal as _;
 use std::sync::LazyLock;
-use trued_admin::upload::UploadProgress;
 use trued_model::ByteSize;
 
 /// The bars of all running uploads. They are drawn on stderr if that is a terminal.
@@ -44,10 +43,8 @@ impl ImportProgress {
     pub fn finish(&self) {
         self.bar.finish_and_clear();
     }
-}
 
-impl UploadProgress for ImportProgress {
-    fn set_sent(&self, bytes: u64) {
+    pub fn set_sent(&self, bytes: u64) {
         // The total is only an estimate, so the upload can exceed it.
         if self.bar.length().is_some_and(|length| length < bytes) {
             self.bar.set_length(bytes);
@@ -55,15 +52,11 @@ impl UploadProgress for ImportProgress {
         self.bar.set_position(bytes);
     }
 
-    fn phase(&self, phase: &str) {
+    pub fn phase(&self, phase: &str) {
         self.bar.set_message(phase.to_owned());
         if self.plain {
             eprintln!("{}: {phase}", self.name);
         }
-    }
-
-    fn warn(&self, text: &str) {
-        without_bars(|| eprintln!("{}: {text}", self.name));
     }
 }
 

@@ -1,6 +1,7 @@
 //! Sources of `trued repo import` that are URLs.
 
 use super::ImportArgs;
+use super::source::SourceGit;
 use crate::args::GlobalArgs;
 use crate::failure::CliError;
 use crate::settings;
@@ -9,7 +10,6 @@ use std::path::PathBuf;
 use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
-use trued_admin::upload::source::SourceGit;
 use trued_upstream::{Credentials, Upstream, UpstreamOptions, UpstreamUrl};
 
 /// Environment variable that contains the source's password or token.

@@ -14,8 +14,8 @@ use trued_api_types::{
     PushDetails, PushLogQuery, PushUndoResult, UndoOutcome, UndoPushes, UndoPushesRequest,
     UndoPushesResponse,
 };
+use trued_db::report::rows::PushState;
 use trued_model::id::RepositoryId;
-use trued_model::report::PushState;
 
 /// Pushes that one command selects. Their results are held in memory.
 const MAX_SELECTED_PUSHES: usize = 100_000;

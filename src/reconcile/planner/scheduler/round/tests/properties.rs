@@ -130,8 +130,7 @@ fn check_endpoint_limits(
 pub(super) fn check_space(fixture: &SchedulerFixture) -> Result<(), TestCaseError> {
     for entry in fixture.fleet.fileservers.values() {
         let new = |attempt: &&Attempt| {
-            attempt.plan.step.properties().creates_replica
-                && attempt.plan.destination_id == Some(entry.id)
+            attempt.plan.step.creates_replica() && attempt.plan.destination_id == Some(entry.id)
         };
         let arriving: ByteSize =
             fixture.running.iter().filter(new).map(|attempt| attempt.plan.bytes).sum();
@@ -156,7 +155,7 @@ fn apply_decisions(fixture: &mut SchedulerFixture, decisions: &[Decision]) -> Ve
                 fixture.running.push(attempt(1_000 + finding.id.0, finding, plan.clone()));
                 *fixture.started.entry(finding.repair.clone().unwrap()).or_insert(0) += 1;
                 if let Some(destination) =
-                    plan.destination_id.filter(|_| plan.step.properties().transfers_data)
+                    plan.destination_id.filter(|_| plan.step.transfers_data())
                 {
                     *fixture.fleet.arriving.slot(destination) += plan.bytes;
                 }
@@ -175,7 +174,7 @@ fn apply_decisions(fixture: &mut SchedulerFixture, decisions: &[Decision]) -> Ve
 fn finish_attempt(fixture: &mut SchedulerFixture, index: usize) {
     let ended = fixture.running.remove(index);
     if let Some(destination) =
-        ended.plan.destination_id.filter(|_| ended.plan.step.properties().transfers_data)
+        ended.plan.destination_id.filter(|_| ended.plan.step.transfers_data())
     {
         let arriving = fixture.fleet.arriving.slot(destination);
         *arriving = arriving.saturating_sub(ended.plan.bytes);

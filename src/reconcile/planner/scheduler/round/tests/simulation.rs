@@ -7,12 +7,12 @@
 //! of seeds, and `TRUED_TEST_SEED` runs a single one.
 
 use super::*;
+use crate::per_id::PerId;
 use crate::safety;
 use crate::testing::finding;
 use crate::view::RepositoryView;
 use trued_model::finding::FindingState;
 use trued_model::fleet::Replica;
-use trued_model::per_id::PerId;
 
 mod forecasts;
 mod generators;
@@ -254,7 +254,7 @@ impl Simulation {
             self.seed, plan.step
         );
         assert!(after >= before.min(replication_factor), "{message}");
-        if plan.step.properties().creates_replica || plan.step == Step::Remove {
+        if plan.step.creates_replica() || plan.step == Step::Remove {
             let bytes = if plan.step == Step::Remove {
                 -view.repository.bytes.as_i64()
             } else {
@@ -402,10 +402,8 @@ impl Simulation {
         let running: Vec<Attempt> =
             self.in_flight.iter().map(|entry| entry.attempt.clone()).collect();
         self.fleet.arriving = PerId::default();
-        for plan in running
-            .iter()
-            .map(|entry| &entry.plan)
-            .filter(|plan| plan.step.properties().transfers_data)
+        for plan in
+            running.iter().map(|entry| &entry.plan).filter(|plan| plan.step.transfers_data())
         {
             *self.fleet.arriving.slot(plan.destination_id.unwrap()) += plan.bytes;
         }

@@ -124,11 +124,9 @@ async fn rejects_stale_push_epoch_after_restart() {
     let fixture = fixture.restart().await;
     let commands = [change("refs/heads/late", None, Some(&fixture.tip()))];
     let (ingest, _) = fixture.ready(&commands, Vec::new()).await;
-    assert_eq!(
-        fixture.prepare(&ingest, 4, &commands).await.unwrap_err().code,
-        RpcErrorCode::StaleEpoch
-    );
-    assert_eq!(fixture.agent.status().await.highest_push_epoch, 5);
+    let error = fixture.prepare(&ingest, 4, &commands).await.unwrap_err();
+    assert_eq!(error.code, RpcErrorCode::StaleEpoch);
+    assert!(error.message.ends_with("the current epoch is 5"), "{error}");
     fixture.push(6, &commands, Vec::new()).await;
     fixture.agent.stop().await;
 }

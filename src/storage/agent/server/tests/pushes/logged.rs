@@ -36,7 +36,7 @@ async fn each_push_is_logged_once_with_its_outcome() {
     let ingest = fixture.begin_as(&request("corrupt")).await;
     let path = format!("/v1/repositories/{ID}/pushes");
     let excess = fixture.post::<IngestResponse>(&path, &push_grant(None), &request("excess")).await;
-    assert!(excess.unwrap_err().message.contains("agent.max_open_pushes"));
+    assert!(excess.unwrap_err().message.contains("the limit of open pushes"));
     fixture.stream(&ingest, pack[..pack.len() - 1].to_vec()).await.unwrap_err();
     for (user, epoch, commit) in [("aborted", 1, false), ("committed", 2, true)] {
         let ingest = fixture.begin_as(&request(user)).await;

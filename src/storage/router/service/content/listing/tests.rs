@@ -2,8 +2,8 @@
 
 use super::*;
 use crate::authorize::tokens::tests::{ADDRESS, create_token, new_cache};
-use trued_db::fileservers;
 use trued_db::scratch::ScratchDatabase;
+use trued_db::topology::fileservers;
 use trued_model::ByteSize;
 use trued_model::checksum::Checksum;
 use trued_model::fleet::ObjectFormat;

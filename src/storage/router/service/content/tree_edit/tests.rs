@@ -144,15 +144,17 @@ fn files_and_directories_replace_each_other_and_links_stay_valid() {
 /// A root with a directory whose tree is not given, a file and a submodule, in historical modes.
 fn old_root() -> Vec<u8> {
     let entry = |header: &str| [header.as_bytes(), b"\0", &[0xab; 20]].concat();
-    ["040000 dir", "100664 file", "160000 module"].map(entry).concat()
+    ["040000 dir", "100664 file", "160000 module", "000100644 padded", "644 short"]
+        .map(entry)
+        .concat()
 }
 
 #[test]
 fn keeps_other_entries_byte_for_byte() {
     let root = old_root();
-    assert_eq!(encode_tree(parse_tree(&root, 20).unwrap()), root);
-    assert!(parse_tree(&root[..root.len() - 1], 20).is_none());
-    assert!(parse_tree(&root.repeat(2), 20).is_none());
+    assert_eq!(encode_tree(parse_tree(&root, ObjectFormat::Sha1).unwrap()), root);
+    assert!(parse_tree(&root[..root.len() - 1], ObjectFormat::Sha1).is_none());
+    assert!(parse_tree(&root.repeat(2), ObjectFormat::Sha1).is_none());
 }
 
 #[test]

@@ -1,0 +1,56 @@
+//! When each controller, worker and router last ran, and its version.
+
+use trued_model::Timestamp;
+use trued_model::grant::Role;
+
+use crate::{Database, Result};
+
+/// The last heartbeat of a controller, worker or router.
+#[derive(Debug, Clone, PartialEq, Eq, sqlx_macros::FromRow)]
+pub struct ComponentHeartbeat {
+    pub id: String,
+    pub role: Role,
+    pub seen_at: Option<Timestamp>,
+    pub version: Option<String>,
+}
+
+/// Returns the last heartbeat of up to 1,000 components, ordered by role and ID. Omits revoked
+/// components and agents. Agent liveness is stored with the fileserver.
+pub async fn list(db: &Database) -> Result<Vec<ComponentHeartbeat>> {
+    db.read(
+        r"/* heartbeats::list */
+          SELECT id, role, seen_at, version
+            FROM components
+           WHERE revoked_at IS NULL AND role <> 'agent'
+           ORDER BY role, id
+           LIMIT 1000",
+    )
+    .fetch_all()
+    .await
+}
+
+/// Whether a heartbeat is the first of its process.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Heartbeat {
+    /// Also records the component's start time.
+    First,
+    Later,
+}
+
+/// Records that this process runs as component `id`, and its version.
+pub async fn record(db: &Database, id: &str, heartbeat: Heartbeat) -> Result<()> {
+    db.write(
+        r"/* heartbeats::record */
+          UPDATE components
+             SET seen_at = (SELECT now FROM clock),
+                 started_at = CASE WHEN $2 THEN (SELECT now FROM clock) ELSE started_at END,
+                 version = $3
+           WHERE id = $1",
+    )
+    .bind(id)
+    .bind(heartbeat == Heartbeat::First)
+    .bind(trued_runtime::version())
+    .execute()
+    .await?;
+    Ok(())
+}

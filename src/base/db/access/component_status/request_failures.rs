@@ -1,0 +1,36 @@
+//! The requests that keep failing on each router.
+
+use trued_model::Timestamp;
+
+use super::printable;
+use crate::{Database, Result};
+
+/// Records that the described requests keep failing on the router `name`.
+pub async fn record(db: &Database, name: &str, failure: &str) -> Result<()> {
+    db.write(
+        r"/* request_failures::record */
+          UPDATE components
+             SET failure = $2, failing_at = (SELECT now FROM clock)
+           WHERE name = $1 AND revoked_at IS NULL",
+    )
+    .bind(name)
+    .bind(printable(failure))
+    .execute()
+    .await?;
+    Ok(())
+}
+
+/// Returns up to 1,000 different failures that routers reported after `since`.
+pub async fn since(db: &Database, since: Timestamp) -> Result<Vec<String>> {
+    db.read(
+        r"/* request_failures::since */
+          SELECT DISTINCT failure
+            FROM components
+           WHERE failing_at > $1 AND revoked_at IS NULL
+           ORDER BY failure
+           LIMIT 1000",
+    )
+    .bind(since)
+    .scalars()
+    .await
+}

@@ -1,0 +1,106 @@
+//! Decides when to compare each fileserver's inventory, and limits the concurrent comparisons.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::Instant;
+use trued_db::Database;
+use trued_model::id::FileserverId;
+use trued_rpc::AgentClient;
+
+use super::assessment::InventoryState;
+use super::inventory::{self, CompareError, InventorySummary};
+use super::{MonitoredFileserver, quarantine};
+
+/// Interval for listing a fileserver's quarantine. By default, entries are kept for a week.
+const QUARANTINE_LIST_INTERVAL: Duration = Duration::from_hours(1);
+/// Maximum concurrent inventory comparisons.
+const MAX_COMPARISONS: usize = 4;
+
+type FinishedComparison = (FileserverId, Result<InventorySummary, CompareError>);
+
+/// What has been started for one fileserver.
+#[derive(Default)]
+pub(super) struct ComparisonHistory {
+    /// The latest comparison task, which may have finished.
+    latest: Option<AbortHandle>,
+    quarantine_listed_at: Option<Instant>,
+}
+
+pub(super) struct ComparisonScheduler {
+    database: Database,
+    agents: AgentClient,
+    running: JoinSet<FinishedComparison>,
+    /// Fileservers waiting for a comparison slot. They are queued because their next heartbeat may
+    /// be a whole `heartbeat.interval` away.
+    waiting: VecDeque<FileserverId>,
+}
+
+impl ComparisonScheduler {
+    pub(super) fn new(database: Database, agents: AgentClient) -> Self {
+        Self { database, agents, running: JoinSet::new(), waiting: VecDeque::new() }
+    }
+
+    /// Starts a comparison if the agent has restarted, its inventory has changed, or a quarantine
+    /// listing is due.
+    pub(super) fn start(&mut self, monitored: &mut MonitoredFileserver) {
+        let id = monitored.row.id;
+        if self.running.len() >= MAX_COMPARISONS {
+            if !self.waiting.contains(&id) {
+                self.waiting.push_back(id);
+            }
+            return;
+        }
+        let history = &mut monitored.comparisons;
+        if history.latest.as_ref().is_some_and(|task| !task.is_finished()) {
+            return;
+        }
+
+        let Some(status) = &monitored.status else { return };
+        let ready = status.inventory_complete && monitored.row.empty_since.is_none();
+        let is_full =
+            InventoryState::of(&monitored.row, Some(status)) == InventoryState::Uncompared;
+        let changed = status.inventory_generation > monitored.row.inventory_generation;
+        let list_quarantine = is_full
+            || history
+                .quarantine_listed_at
+                .is_none_or(|at| at.elapsed() >= QUARANTINE_LIST_INTERVAL);
+        if !ready || !(is_full || changed || list_quarantine) {
+            return;
+        }
+
+        if list_quarantine {
+            history.quarantine_listed_at = Some(Instant::now());
+        }
+        let since = if is_full { None } else { Some(monitored.row.inventory_generation) };
+        let db = self.database.clone();
+        let agents = self.agents.clone();
+        let target = monitored.row.endpoint();
+        let start_id = status.start_id.clone();
+        let task = self.running.spawn(async move {
+            if list_quarantine {
+                quarantine::sync(&db, &agents, id, &target).await;
+            }
+            let result = inventory::compare(&db, &agents, id, &target, &start_id, since).await;
+            (id, result)
+        });
+        history.latest = Some(task);
+    }
+
+    /// Starts queued comparisons while slots are free.
+    pub(super) fn start_queued(&mut self, all: &mut BTreeMap<FileserverId, MonitoredFileserver>) {
+        while self.running.len() < MAX_COMPARISONS
+            && let Some(id) = self.waiting.pop_front()
+        {
+            if let Some(monitored) = all.get_mut(&id) {
+                self.start(monitored);
+            }
+        }
+    }
+
+    /// Waits for a comparison. Returns `None` if none is running or it panicked. Cancel safe.
+    pub(super) async fn join_next(&mut self) -> Option<FinishedComparison> {
+        self.running.join_next().await?.ok()
+    }
+}

@@ -1,0 +1,197 @@
+//! The identity file next to each replica. Its unknown keys are preserved on write.
+//!
+//! Each push overwrites the identity file in place, within one sector. That is atomic on the disk
+//! but not for a concurrent reader, so the agent reads the file only through this module.
+
+use std::io;
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::Path;
+
+use parking_lot::{Mutex, RwLock};
+use serde_json::{Map, Value};
+use trued_model::id::RepositoryId;
+use trued_model::wire::{ReplicaIdentity, RpcError, RpcErrorCode};
+
+use crate::disk::{self, contents_if_readable};
+use crate::durable;
+use crate::layout::RootLayout;
+
+/// Key of the optional checksum. Without it, a bit flip in `version` would look like a database
+/// rollback and block repairs.
+const CRC_KEY: &str = "crc32";
+
+/// Spaces at the end of a new file, so that longer numbers fit in place.
+const PADDING: [u8; 16] = [b' '; 16];
+const LOCK_COUNT: usize = 64;
+
+/// Locks by path, held while an identity file is read or overwritten, but never during a sync.
+static FILE_LOCKS: [RwLock<()>; LOCK_COUNT] = [const { RwLock::new(()) }; LOCK_COUNT];
+
+fn file_lock(path: &Path) -> &'static RwLock<()> {
+    let mut crc = flate2::Crc::new();
+    crc.update(path.as_os_str().as_bytes());
+    &FILE_LOCKS[crc.sum() as usize % LOCK_COUNT]
+}
+
+fn read_file(path: &Path) -> io::Result<Vec<u8>> {
+    let _guard = file_lock(path).read();
+    std::fs::read(path)
+}
+
+fn crc(identity: &ReplicaIdentity) -> u32 {
+    let mut crc = flate2::Crc::new();
+    crc.update(
+        format!("{} {} {}", identity.repository, identity.version, identity.name).as_bytes(),
+    );
+    crc.sum()
+}
+
+/// Returns `None` if the file is malformed or fails its checksum.
+fn parse(text: &[u8]) -> Option<ReplicaIdentity> {
+    let mut fields: Map<String, Value> = serde_json::from_slice(text).ok()?;
+    let stored = fields.remove(CRC_KEY);
+    let identity: ReplicaIdentity = serde_json::from_value(fields.into()).ok()?;
+    stored.is_none_or(|stored| stored == crc(&identity)).then_some(identity)
+}
+
+/// Reads the file. Returns `None` if it is missing or unreadable.
+pub(crate) fn read(path: &Path) -> Option<ReplicaIdentity> {
+    parse(&read_file(path).ok()?)
+}
+
+/// Reads the file for callers that act on the result. A transient error is returned instead of
+/// being treated as a missing file.
+pub(super) fn try_read(path: &Path) -> Result<Option<ReplicaIdentity>, RpcError> {
+    let text = contents_if_readable(read_file(path))
+        .map_err(|error| disk::io_error("cannot read", path, &error))?;
+    Ok(text.and_then(|text| parse(&text)))
+}
+
+/// Returns the last committed version, or 0 if the file is missing or corrupt.
+pub(super) fn version(path: &Path) -> Result<i64, RpcError> {
+    Ok(try_read(path)?.map_or(0, |found| found.version))
+}
+
+/// Writes the file atomically and syncs it.
+pub(super) fn write(path: &Path, identity: &ReplicaIdentity) -> Result<(), RpcError> {
+    // Start from the existing fields, so that unknown keys are preserved.
+    let text = contents_if_readable(read_file(path))
+        .map_err(|error| disk::io_error("cannot read", path, &error))?;
+    let found: Option<Map<String, Value>> =
+        text.and_then(|text| serde_json::from_slice(&text).ok());
+    // A damaged file is replaced, because its sector may be the cause.
+    let is_intact = found.is_some();
+    let mut json = encode(found.unwrap_or_default(), identity)?;
+    if is_intact {
+        let failed = |error: io::Error| disk::io_error("cannot write", path, &error);
+        let guard = file_lock(path).write();
+        let overwritten = durable::overwrite(path, &json).map_err(failed)?;
+        drop(guard);
+        if let Some(file) = overwritten {
+            return file.sync_data().map_err(failed);
+        }
+    }
+    json.extend(PADDING);
+    disk::write_atomic(path, &json)
+}
+
+/// Writes the file of a replica that is not yet in place. The caller must sync it and its
+/// directory. Until then a power failure may leave a new file empty, which counts as missing.
+pub(super) fn write_unsynced(path: &Path, identity: &ReplicaIdentity) -> Result<(), RpcError> {
+    let mut json = encode(Map::new(), identity)?;
+    json.extend(PADDING);
+    match durable::create_unsynced(path, &json) {
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => write(path, identity),
+        created => created.map_err(|error| disk::io_error("cannot write", path, &error)),
+    }
+}
+
+fn encode(mut fields: Map<String, Value>, identity: &ReplicaIdentity) -> Result<Vec<u8>, RpcError> {
+    let encode_error = |error: &serde_json::Error| {
+        RpcError::new(
+            RpcErrorCode::Failed,
+            format!("cannot encode the replica's identity: {error}"),
+        )
+    };
+
+    let new = serde_json::to_value(identity).map_err(|error| encode_error(&error))?;
+    if let Value::Object(new) = new {
+        fields.extend(new);
+    }
+    fields.insert(CRC_KEY.to_owned(), crc(identity).into());
+    serde_json::to_vec_pretty(&fields).map_err(|error| encode_error(&error))
+}
+
+/// Held while the highest repository ID is read or overwritten.
+static HIGHEST_ID_LOCK: Mutex<()> = Mutex::new(());
+
+/// Returns the highest repository ID ever stored, or 0 if the record is missing or corrupt.
+pub(crate) fn highest_id(layout: &RootLayout) -> Result<RepositoryId, RpcError> {
+    let _guard = HIGHEST_ID_LOCK.lock();
+    read_highest_id(layout)
+}
+
+fn read_highest_id(layout: &RootLayout) -> Result<RepositoryId, RpcError> {
+    let path = layout.highest_repository();
+    let json = contents_if_readable(std::fs::read(&path))
+        .map_err(|error| disk::io_error("cannot read", &path, &error))?;
+    Ok(json.and_then(|json| serde_json::from_slice(&json).ok()).unwrap_or_default())
+}
+
+/// Records that `id` is in use. The record outlives the replica, because backups and LFS objects
+/// are stored by ID: a restored database must not assign it to another repository.
+///
+/// The caller must sync [`RootLayout::highest_repository`], even if a higher ID was recorded: its
+/// writer may not have synced it yet.
+pub(super) fn record_id(layout: &RootLayout, id: RepositoryId) -> Result<(), RpcError> {
+    let _guard = HIGHEST_ID_LOCK.lock();
+    let path = layout.highest_repository();
+    if read_highest_id(layout)? >= id && path.exists() {
+        return Ok(());
+    }
+    // Every ID fits this width, so only the first one creates a file.
+    let json = format!("{:<20}", id.0);
+    let overwritten = durable::overwrite(&path, json.as_bytes())
+        .map_err(|error| disk::io_error("cannot write", &path, &error))?;
+    if overwritten.is_some() {
+        return Ok(());
+    }
+    disk::create_directories(&layout.journal())?;
+    disk::write_atomic(&path, json.as_bytes())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::os::unix::fs::MetadataExt as _;
+    use trued_model::fleet::ObjectFormat;
+
+    #[test]
+    fn overwrites_in_place_unless_too_large_or_linked() {
+        let root = tempfile::tempdir().unwrap();
+        let path = root.path().join("7.json");
+        let inode = || std::fs::metadata(&path).unwrap().ino();
+        let identity = |name: &str, version| ReplicaIdentity {
+            repository: RepositoryId(7),
+            name: name.to_owned(),
+            object_format: ObjectFormat::Sha1,
+            replication_factor: 3,
+            version,
+        };
+        let is_in_place = |name: &str, version| {
+            let before = inode();
+            write(&path, &identity(name, version)).unwrap();
+            assert_eq!(read(&path), Some(identity(name, version)));
+            inode() == before
+        };
+
+        write_unsynced(&path, &identity("a/b", 1)).unwrap();
+        assert!(is_in_place("a/b", 1_000_000) && is_in_place("a", 2));
+        let link = root.path().join("link");
+        std::fs::hard_link(&path, &link).unwrap();
+        assert!(!is_in_place("a", 3));
+        assert_eq!(read(&link), Some(identity("a", 2)));
+        let long = "x".repeat(600);
+        assert!(!is_in_place(&long, 4) && !is_in_place(&long, 5));
+    }
+}

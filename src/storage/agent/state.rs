@@ -1,0 +1,86 @@
+//! The parts of a running agent, and the status that they add up to.
+
+use crate::admission::Admission;
+use crate::auth::Authorizer;
+use crate::branch_rules::BranchRulesFile;
+use crate::fencing::EpochRegistry;
+use crate::operation_log::OperationLog;
+use crate::push_sessions::PushSessions;
+use crate::readiness::Readiness;
+use crate::status::{ServerStatus, StatusMonitor};
+use crate::storage::SmallCopies;
+use crate::store::ReplicaStore;
+use crate::upload_pack::ReadServer;
+use parking_lot::Mutex;
+use std::sync::Arc;
+use tokio::sync::Semaphore;
+use trued_model::traffic::TrafficStatus;
+use trued_model::wire::AgentStatus;
+use trued_runtime::fair_share::{self, FairSemaphore};
+use trued_runtime::memory::MemoryBudget;
+use trued_runtime::shutdown::Shutdown;
+
+/// State shared by all request handlers.
+#[derive(Debug)]
+pub(crate) struct AgentState {
+    pub(crate) store: Arc<ReplicaStore>,
+    pub(crate) authorizer: Authorizer,
+    pub(crate) branch_rules: BranchRulesFile,
+    pub(crate) epochs: Arc<EpochRegistry>,
+    pub(crate) monitor: Arc<StatusMonitor>,
+    pub(crate) readiness: Mutex<Readiness>,
+    pub(crate) reads: Arc<ReadServer>,
+    pub(crate) admission: Arc<Admission>,
+    pub(crate) operation_log: Arc<OperationLog>,
+    /// Tracks tasks that outlive their request.
+    pub(crate) tasks: Shutdown,
+    /// Limits concurrent transfers, imports and verifications.
+    pub(crate) transfer_permits: Arc<Semaphore>,
+    /// Copies of small replicas, which need no transfer permit.
+    pub(crate) small_copies: SmallCopies,
+    /// Limits concurrent checksum and ref listing requests for repairs.
+    pub(crate) check_permits: Arc<Semaphore>,
+    /// Limits responses to clients, including those that are queued or served from the cache.
+    pub(crate) response_permits: FairSemaphore,
+    /// Limits the git processes that serve clients.
+    pub(crate) read_permits: FairSemaphore,
+    /// Limits concurrent ref listings for pushes.
+    pub(crate) ref_list_permits: FairSemaphore,
+    /// Limits concurrent fetches by other agents. Separate from client reads, so that clients
+    /// cannot delay a repair.
+    pub(crate) peer_read_permits: Arc<Semaphore>,
+    pub(crate) pushes: Arc<PushSessions>,
+}
+
+impl AgentState {
+    /// Builds the status report without disk I/O.
+    pub(crate) fn status(&self) -> AgentStatus {
+        let [sessions, uploads] = self.pushes.limits();
+        let limits =
+            [&self.response_permits, &self.read_permits, &self.ref_list_permits, sessions, uploads];
+        let traffic = TrafficStatus {
+            dropped_records: self.operation_log.dropped(),
+            cache_bytes: self.store.cache.size(),
+            admission: self.admission.status(),
+            ..self.operation_log.counters.snapshot()
+        };
+        let saturation = fair_share::saturation(&limits)
+            .or_else(|| MemoryBudget::process().saturation())
+            .or_else(|| self.admission.saturation());
+        let server = ServerStatus {
+            components: self.authorizer.trusted_keys().revision(),
+            long_reads: self.reads.long_running_count(),
+            saturation,
+            traffic,
+            quotas_digest: self.admission.quotas_digest(),
+            branch_rules_version: self.branch_rules.version(),
+            catching_up: self.waiting_for().is_some(),
+        };
+        self.monitor.status(&self.store, server)
+    }
+
+    /// See [`Readiness::waiting_for`].
+    pub(crate) fn waiting_for(&self) -> Option<String> {
+        self.readiness.lock().waiting_for(tokio::time::Instant::now())
+    }
+}
