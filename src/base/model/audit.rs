@@ -47,6 +47,7 @@ keyword_enum!(
         RepoAbandonImport = "repo.abandon-import",
         RepoAdopt = "repo.adopt",
         RepoBackup = "repo.backup",
+        RepoBeginImport = "repo.begin-import",
         RepoCreate = "repo.create",
         RepoFork = "repo.fork",
         RepoImport = "repo.import",

@@ -22,16 +22,6 @@ const MIN_INDEX_BYTES_PER_SECOND: u64 = 1024 * 1024;
 /// Timeout for installing refs and walking objects. Matches the agent's own limit for git.
 const FINISH_TIMEOUT: Duration = Duration::from_hours(12);
 
-/// An [`ImportRequest`] whose calls share one body, because a ref list can be very long.
-#[derive(Debug)]
-pub struct EncodedImport(Invocation);
-
-impl EncodedImport {
-    pub fn new(request: &ImportRequest) -> Self {
-        Self(Invocation::new(calls::FinishImport, request.identity.repository, request))
-    }
-}
-
 impl AgentClient {
     /// Streams a pack to an agent's staging directory. Times out if the agent reads nothing for
     /// `idle_timeout`.
@@ -60,9 +50,13 @@ impl AgentClient {
     pub async fn finish_import(
         &self,
         agent: &Endpoint,
-        import: &EncodedImport,
+        import: &ImportRequest,
     ) -> Result<ImportResponse, CallError> {
-        parse_json(agent, &self.request(agent, &import.0).send_within(FINISH_TIMEOUT).await?)
+        let id = import.identity.repository;
+        let call = Invocation::new(calls::FinishImport, id, &import.without_refs());
+        let json = futures::stream::iter(import.json_chunks()).map(std::io::Result::Ok);
+        let request = self.request(agent, &call).body(reqwest::Body::wrap_stream(json));
+        parse_json(agent, &request.send_within(FINISH_TIMEOUT).await?)
     }
 }
 

@@ -18,7 +18,6 @@ mod request;
 mod retry;
 
 pub use error_class::ErrorClass;
-pub use import::EncodedImport;
 pub use operation::stalled;
 pub use push::{PushedObjects, UnreadIngest};
 pub use read::{Frames, GitReadOptions, UnreadRefs};

@@ -493,9 +493,9 @@ async fn import_finish_reports_invalid_response() {
         version: 1,
     };
     let request =
-        ImportRequest { identity, head: RefTarget::Object("1".repeat(40)), refs: String::new() };
+        ImportRequest { identity, head: RefTarget::Object("1".repeat(40)), refs: "".into() };
     let mut wrong = agent.endpoint.clone();
     wrong.url.push_str("nowhere");
-    let error = client().finish_import(&wrong, &EncodedImport::new(&request)).await.unwrap_err();
+    let error = client().finish_import(&wrong, &request).await.unwrap_err();
     assert!(matches!(error, CallError::InvalidResponse { .. }), "{error}");
 }

@@ -1,5 +1,6 @@
 //! The request and result of the call that creates a replica from another one on the same disk.
 
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::{PackStats, ReplicaIdentity};
@@ -15,8 +16,9 @@ pub struct ForkRequest {
     /// The repository whose replica on this fileserver has the objects.
     pub source: RepositoryId,
     pub head: RefTarget,
-    /// All refs as a [ref listing](super), base64-encoded because names are bytes.
-    pub refs: String,
+    /// All refs as a [ref listing](super), serialized as base64 because names are bytes.
+    #[serde(with = "super::import::base64_text")]
+    pub refs: Bytes,
     /// An earlier base. It is linked if the refs reach all its tips and a new base would add
     /// little.
     pub base: Option<BaseSpec>,

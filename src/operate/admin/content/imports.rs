@@ -25,8 +25,8 @@ use trued_replication::creation::import::{ImportError, Imported, Remedy, Shortfa
 use trued_replication::creation::{Creation, PlacementError, Upload};
 use trued_runtime::body::ByteStream;
 
-/// Bytes of memory per byte of the ref list, which exists twice in base64.
-const REF_LIST_OVERHEAD: usize = 3;
+/// Bytes of memory per byte of the ref list, which the calls to all agents share.
+const REF_LIST_OVERHEAD: usize = 1;
 
 /// Creates a repository. `body` is HEAD and the refs in the `model::wire` format, followed by a
 /// pack of all reachable objects.
@@ -65,6 +65,8 @@ async fn create(
         let head = parse_head(&listing, query.object_format)?;
         let explain = |error| explain_failure(name, error);
         let import = creator.begin_import(&creation, &chosen).await.map_err(explain)?;
+        // An import that fails or is interrupted can leave data on the fileservers.
+        change.record(AuditAction::RepoBeginImport, name, json!({ "id": import.id })).await?;
 
         let upload = Upload { head, listing, pack: body.take_pack() };
         let detail = json!({ "ignore_storage_limit": query.ignore_storage_limit });

@@ -87,7 +87,8 @@ async fn import_is_placed_labelled_and_audited_once() {
     assert_eq!(details["labels"], json!({ "tier": "prod", "old": "" }));
     assert_eq!(fixture.import("a/b", options, "PACK").await.1["code"], "refused");
 
-    let (_, audit) = fixture.send("GET", "/api/v1/audit?subject=a/b", None).await;
+    let (_, audit) =
+        fixture.send("GET", "/api/v1/audit?subject=a/b&action=repo.import", None).await;
     let [entry] = audit["changes"].as_array().unwrap().as_slice() else { panic!("{audit}") };
     assert_eq!(entry["reason"], "moved");
     assert_eq!(entry["detail"]["ignore_storage_limit"], true);
@@ -106,6 +107,14 @@ async fn only_agreeing_replicas_on_serving_fileservers_count() {
         assert_eq!(holders(&result), expected, "{result}");
         assert!(result.to_string().contains(text), "{result}");
     }
+}
+
+#[tokio::test]
+async fn failed_import_is_audited() {
+    let (fixture, _agents) = fleet(&[Writes(7), Writes(8), Writes(9)]).await;
+    assert_eq!(fixture.import("a", "", "PACK").await.1["code"], "refused");
+    let (_, audit) = fixture.send("GET", "/api/v1/audit?subject=a", None).await;
+    assert_eq!(audit["changes"][0]["action"], "repo.begin-import", "{audit}");
 }
 
 #[tokio::test]

@@ -11,7 +11,6 @@ use crate::disk;
 use crate::errors::{bad_request, cancelled, exists_error};
 use crate::space::Reservation;
 use crate::store::{OperationContext, ReplicaStore};
-use base64::Engine as _;
 use std::ffi::OsString;
 use std::path::Path;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
@@ -172,15 +171,11 @@ pub async fn import_finish(
 
 /// Decodes the request's ref list and checks it against the request's HEAD.
 pub(super) fn decode_refs(
-    encoded: &str,
+    text: &[u8],
     head: &RefTarget,
     format: ObjectFormat,
 ) -> Result<RefSnapshot, RpcError> {
-    let text = base64::engine::general_purpose::STANDARD.decode(encoded);
-    let text =
-        text.map_err(|error| bad_request(&format!("the ref list is not valid base64: {error}")))?;
-    let refs =
-        RefSnapshot::parse(&text, format).map_err(|error| bad_request(&error.to_string()))?;
+    let refs = RefSnapshot::parse(text, format).map_err(|error| bad_request(&error.to_string()))?;
     if refs.head == *head { Ok(refs) } else { Err(bad_request("HEAD does not match the ref list")) }
 }
 

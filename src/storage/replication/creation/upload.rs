@@ -3,8 +3,6 @@
 
 use std::time::Duration;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use tokio_util::sync::CancellationToken;
@@ -13,7 +11,7 @@ use trued_model::checksum::RefTarget;
 use trued_model::fleet::{Fileserver, quorum};
 use trued_model::push::INITIAL_HEAD;
 use trued_model::wire::{ImportRequest, ReplicaIdentity, RpcErrorCode, calls};
-use trued_rpc::{AgentClient, CallError, EncodedImport};
+use trued_rpc::{AgentClient, CallError};
 use trued_runtime::body::ByteStream;
 
 use super::import::ImportError;
@@ -62,7 +60,7 @@ impl<'a> UploadWriter<'a> {
     pub(super) fn new(agents: &'a AgentClient, identity: ReplicaIdentity, upload: Upload) -> Self {
         let is_empty = upload.is_empty();
         let Upload { head, listing, pack } = upload;
-        let request = ImportRequest { identity, head, refs: STANDARD.encode(listing) };
+        let request = ImportRequest { identity, head, refs: listing.into() };
         Self { agents, request, pack, is_empty }
     }
 }
@@ -93,7 +91,6 @@ impl ReplicaContent for UploadWriter<'_> {
             None => targets.to_vec(),
         };
 
-        let encoded = &EncodedImport::new(request);
         let mut pending = FuturesUnordered::new();
         for fileserver in staged {
             pending.push(async move {
@@ -101,7 +98,7 @@ impl ReplicaContent for UploadWriter<'_> {
                 let result = if is_empty {
                     agents.call(calls::FinishImport, &agent, repository, request).await
                 } else {
-                    agents.finish_import(&agent, encoded).await
+                    agents.finish_import(&agent, request).await
                 };
                 (fileserver, result)
             });

@@ -1,8 +1,6 @@
 //! End-to-end tests with two agents: import, replication, corruption, repair and verification.
 
 use super::*;
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use serde::Serialize;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -81,7 +79,7 @@ impl AgentPair {
         let request = ImportRequest {
             identity: identity(),
             head: RefTarget::Symbolic("refs/heads/main".into()),
-            refs: STANDARD.encode(ref_snapshot),
+            refs: bytes::Bytes::from(ref_snapshot),
         };
         let body = serde_json::to_string(&request).unwrap();
         let response =

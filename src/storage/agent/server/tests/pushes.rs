@@ -16,8 +16,6 @@ mod waiting;
 
 use super::*;
 use crate::AgentSettings;
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::path::PathBuf;
@@ -145,8 +143,10 @@ impl PushFixture {
                 version: 1,
             },
             head: RefTarget::Symbolic("refs/heads/main".into()),
-            refs: STANDARD
-                .encode(format!("HEAD ref:refs/heads/main\n{} refs/heads/main\n", self.tip())),
+            refs: bytes::Bytes::from(format!(
+                "HEAD ref:refs/heads/main\n{} refs/heads/main\n",
+                self.tip()
+            )),
         };
         let path = format!("/v1/repositories/{ID}/import");
         let _: ImportResponse = self.post(&path, &grant, &request).await.unwrap();

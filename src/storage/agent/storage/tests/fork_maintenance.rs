@@ -7,7 +7,6 @@ use super::support::{
 use crate::base;
 use crate::storage::{self, packs};
 use crate::testing::{add_small_packs, pack_files};
-use base64::Engine as _;
 use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -73,7 +72,7 @@ impl Fork {
         let work = operation_context();
         let snapshot = storage::RefSnapshot::read(&origin.path, format).unwrap();
         let head = snapshot.head.clone();
-        let refs = base64::engine::general_purpose::STANDARD.encode(snapshot.to_text());
+        let refs = bytes::Bytes::from(snapshot.to_text());
         let import = ImportRequest {
             identity: ReplicaIdentity { repository: PARENT, ..identity(format, 1) },
             head: head.clone(),

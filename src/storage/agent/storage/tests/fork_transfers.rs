@@ -5,7 +5,6 @@ use super::support::{
 };
 use crate::storage::{self, packs};
 use crate::{base, disk};
-use base64::Engine as _;
 use futures::FutureExt as _;
 use futures::future::join_all;
 use std::collections::BTreeSet;
@@ -53,7 +52,7 @@ impl Family {
         let import = ImportRequest {
             identity: family.identity(PARENT),
             head: snapshot.head.clone(),
-            refs: base64::engine::general_purpose::STANDARD.encode(snapshot.to_text()),
+            refs: bytes::Bytes::from(snapshot.to_text()),
         };
         storage::import_pack(store, PARENT, format, &origin.pack()[..], &work).await.unwrap();
         storage::import_finish(store, PARENT, &import, None).await.unwrap();

@@ -67,7 +67,7 @@ impl Family {
             identity: ReplicaIdentity { repository, ..identity(self.format, 1) },
             source: ID,
             head,
-            refs: base64::engine::general_purpose::STANDARD.encode(text),
+            refs: bytes::Bytes::from(text),
             base: None,
             fresh: spec(commit),
         }
@@ -87,7 +87,7 @@ impl Family {
         }
         let head = RefTarget::Symbolic("refs/heads/b0".to_owned());
         let text = RefSnapshot { head: head.clone(), list }.to_text();
-        let refs = base64::engine::general_purpose::STANDARD.encode(text);
+        let refs = bytes::Bytes::from(text);
         let base = earlier.cloned();
         ForkRequest { head, refs, base, ..self.request(number, &self.main, false) }
     }

@@ -9,7 +9,6 @@ use axum::body::{Body, Bytes};
 use axum::extract::{Path as At, RawQuery, State};
 use axum::http::{HeaderMap, Response, StatusCode};
 use axum::routing::{delete, get, post};
-use base64::Engine as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Arc;
@@ -125,7 +124,7 @@ impl Origin {
     fn request(&self, version: i64) -> ImportRequest {
         let ref_snapshot = storage::RefSnapshot::read(&self.path, self.format).unwrap();
         let head = ref_snapshot.head.clone();
-        let text = base64::engine::general_purpose::STANDARD.encode(ref_snapshot.to_text());
+        let text = bytes::Bytes::from(ref_snapshot.to_text());
         ImportRequest { identity: identity(self.format, version), head, refs: text }
     }
 }

@@ -6,8 +6,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use futures::stream::FuturesUnordered;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -20,7 +18,7 @@ use trued_model::id::FileserverId;
 use trued_model::wire::{
     ForkRequest, ForkResponse, ImportRequest, ImportResponse, ReplicaIdentity, RpcErrorCode, calls,
 };
-use trued_rpc::{CallControl, CallError, EncodedImport};
+use trued_rpc::{CallControl, CallError};
 use trued_runtime::body::with_idle_timeout;
 use trued_runtime::memory::Reservation;
 
@@ -78,8 +76,9 @@ impl<'a> ForkWriter<'a> {
         fork: &'a PendingFork<'a>,
         identity: ReplicaIdentity,
     ) -> Result<Self, ForkError> {
-        let listing = STANDARD.encode(refs::encode(&fork.refs));
-        let needed = listing.len() * (LISTING_OVERHEAD + identity.replication_factor as usize);
+        let listing = bytes::Bytes::from(refs::encode(&fork.refs));
+        let base64_length = listing.len().div_ceil(3) * 4;
+        let needed = base64_length * (LISTING_OVERHEAD + identity.replication_factor as usize);
         let memory = fork.coordinator.memory.reserve(&fork.client, needed)?;
         let checksum = fork.refs.checksum(&fork.coordinator.checksum_key, identity.object_format);
         // A fork of one branch has another default branch than its source.
@@ -204,11 +203,11 @@ impl<'a> ForkWriter<'a> {
             let pack = pack_stream(with_idle_timeout(response, IDLE_TIMEOUT));
             agents.import_pack(to, self.fork.id, format, pack, IDLE_TIMEOUT).await?;
         }
-        let import = EncodedImport::new(&ImportRequest {
+        let import = ImportRequest {
             identity: self.request.identity.clone(),
             head: self.request.head.clone(),
             refs: self.request.refs.clone(),
-        });
+        };
         agents.finish_import(to, &import).await
     }
 }
