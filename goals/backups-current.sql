@@ -9,12 +9,25 @@
 --
 -- The goal is off unless backup.url is set. Changes within :delay share one backup point. A busy
 -- repository is due again at once, so `progress` shows that its last backup was effective.
+--
+-- The second branch finds the chains that predate an emptied or replaced store. Its condition is a
+-- column, because PostgreSQL would sort a branch that has a WHERE clause instead of using an index.
+-- SQLite would sort too, unless `reason` is an expression in both branches.
 SELECT d.repository_id, d.bytes, d.due_since,
-       CASE WHEN d.due_since < 0 THEN 100 ELSE 40 END AS priority,
-       CASE WHEN d.due_since < 0 THEN 'backup requested'
-            WHEN d.due_since = 0 THEN 'no backup yet'
-            ELSE 'changed since the last backup' END AS reason,
+       CASE WHEN d.due_since < 0 THEN 100 ELSE 40 END AS priority, d.reason,
        (SELECT COALESCE(max(c.backed_up_at), 0) FROM backup_chains c
-         WHERE c.repository_id = d.repository_id) AS progress
-  FROM due_backups d
- WHERE d.due_since <= (SELECT :now - :delay FROM fleet_settings WHERE backup_store IS NOT NULL);
+         WHERE c.repository_id = d.repository_id) +
+       COALESCE((SELECT record_version FROM repositories WHERE id = d.repository_id), 0) AS progress
+  FROM (SELECT repository_id, bytes, due_since, reason || '' AS reason,
+               due_since <= (SELECT :now - :delay FROM fleet_settings
+                              WHERE backup_store IS NOT NULL) AS is_due
+          FROM due_backups
+        UNION ALL
+        SELECT b.repository_id, b.bytes, b.backed_up_at, 'the backup store was emptied or replaced',
+               b.superseded_at IS NULL
+               AND b.backed_up_at < (SELECT backup_store_since FROM fleet_settings
+                                      WHERE backup_store IS NOT NULL)
+               AND (SELECT COALESCE(o.backup_due_since > :now - :delay, TRUE) FROM repositories o
+                     WHERE o.id = b.repository_id)
+          FROM backup_chains b) d
+ WHERE d.is_due;

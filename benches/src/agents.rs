@@ -31,9 +31,10 @@ use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::key::PublicKey;
 use trued_model::rng::Rng;
 use trued_model::wire::{
-    AgentStatus, ChecksumResponse, CopyResponse, InventoryPage, OperationProgress, PackStats,
-    QuarantinePage, QuarantineResponse, RepackResponse, RpcError, RpcErrorCode, SignedKeyList,
-    StreamMessage, TrustedComponents, VerifyResponse,
+    AgentStatus, ChecksumResponse, CopyResponse, DescriptionUpdate, InventoryPage,
+    OperationProgress, PackStats, QuarantinePage, QuarantineResponse, RepackResponse, RpcError,
+    RpcErrorCode, SignedKeyList, StreamMessage, TrustedComponents, VerifyResponse,
+    description_digest,
 };
 use trued_runtime::listener::{self, ListenerSettings, Transport};
 use trued_runtime::mtls::Identity;
@@ -65,6 +66,8 @@ pub struct SimulatedAgents {
     public_key: PublicKey,
     /// By agent. The controller resends the keys until the agent reports the expected digest.
     key_lists: RwLock<BTreeMap<String, KeyList>>,
+    /// By agent. The same holds for the fleet description.
+    description_digests: RwLock<BTreeMap<String, String>>,
 }
 
 #[derive(Debug, Clone)]
@@ -92,6 +95,7 @@ pub async fn spawn(
         unreachable: RwLock::default(),
         public_key: identity.public_key(),
         key_lists: RwLock::default(),
+        description_digests: RwLock::default(),
     });
     let socket = TcpListener::bind("127.0.0.1:0").await?;
     let url = format!("https://{}", socket.local_addr()?);
@@ -138,6 +142,11 @@ impl SimulatedAgents {
                 get(async || Json(QuarantinePage { entries: vec![], more: false })),
             )
             .route("/{name}/v1/trusted-keys", put(put_trusted_keys))
+            .route(
+                "/{name}/v1/description",
+                get(async || Json(None::<String>)).put(put_description),
+            )
+            .route("/{name}/v1/records", put(async || Json(Vec::<RepositoryId>::new())))
             .route(&format!("{prefix}/checksum"), post(checksum))
             .route(&format!("{prefix}/replicate"), post(transfer))
             .route(&format!("{prefix}/resync"), post(transfer))
@@ -224,7 +233,7 @@ async fn status(State(agents): AgentsState, Path(name): Path<String>) -> Respons
         components_digest: key_list.digest,
         components_version: key_list.version,
         quotas_digest: String::new(),
-        branch_rules_version: 0,
+        description_digest: agents.description_digests.read().get(&name).cloned(),
         public_key: agents.public_key,
         locks_removed: 0,
         bytes_per_second: 0,
@@ -247,6 +256,15 @@ async fn put_trusted_keys(
     };
     let accepted = KeyList { version: list.version, digest: list.trusted.digest() };
     agents.key_lists.write().insert(name, accepted);
+    StatusCode::NO_CONTENT
+}
+
+async fn put_description(
+    State(agents): AgentsState,
+    Path(name): Path<String>,
+    Json(update): Json<DescriptionUpdate>,
+) -> StatusCode {
+    agents.description_digests.write().insert(name, description_digest(&update.text));
     StatusCode::NO_CONTENT
 }
 
@@ -285,6 +303,7 @@ async fn transfer(State(agents): AgentsState, Path((_, id)): ReplicaPath) -> Res
                 loose: 0,
                 indexed: true,
                 unpacked_bytes: ByteSize::ZERO,
+                old_packs: 0,
                 base: None,
             },
             refs_changed: 1,
@@ -308,6 +327,7 @@ async fn verify(State(agents): AgentsState, Path((_, id)): ReplicaPath) -> Respo
                 loose: 0,
                 indexed: true,
                 unpacked_bytes: ByteSize::ZERO,
+                old_packs: 0,
                 base: None,
             },
             generation: 0,
@@ -328,6 +348,7 @@ async fn repack(State(agents): AgentsState, Path((_, id)): ReplicaPath) -> Respo
                 loose: 0,
                 indexed: true,
                 unpacked_bytes: ByteSize::ZERO,
+                old_packs: 0,
                 base: None,
             },
             message,

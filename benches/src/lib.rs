@@ -36,6 +36,7 @@ use trued_planner::RepairSet;
 use trued_revisions::{ActiveDefinitions, Definitions};
 use trued_rpc::AgentClient;
 use trued_runtime::mtls::Identity;
+use trued_runtime::recovery_key::RecoveryKeys;
 
 /// Secret key of the controller and the worker.
 const CLIENT_SEED: [u8; 32] = [7; 32];
@@ -84,6 +85,7 @@ fn controller(
         settings,
         database: db.clone(),
         source: GoalEvaluator::new(db.url())?,
+        recovery_keys: RecoveryKeys::from_secret([1; 32]),
         definitions,
         agents: agent_client()?,
         previous_agents: None,

@@ -25,6 +25,7 @@ use trued_model::rng::Rng;
 use trued_model::{ByteSize, Millis, Timestamp};
 use trued_notify::{AttemptNotifier, ReconcileTrigger};
 use trued_planner::{RepairSet, library};
+use trued_runtime::recovery_key::RecoveryKeys;
 use trued_runtime::shutdown::Shutdown;
 use trued_worker::metrics::WorkerMetrics;
 use trued_worker::{GoalRechecker, ProgramRunner, Worker};
@@ -220,6 +221,7 @@ async fn start_components(
             Arc::new(Rng::new(3)),
         )),
         recheck: Arc::new(GoalRechecker::new(GoalEvaluator::new(db.url())?, definitions.clone())),
+        recovery_keys: RecoveryKeys::from_secret([1; 32]),
         definitions,
         programs: ProgramRunner::default(),
         stores: trued_worker::Stores::default(),

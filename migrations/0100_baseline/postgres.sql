@@ -144,6 +144,20 @@ CREATE TRIGGER base_changed AFTER UPDATE OF base_id, shared_bytes ON replicas
     FOR EACH ROW WHEN (OLD.base_id IS DISTINCT FROM NEW.base_id OR OLD.shared_bytes <> NEW.shared_bytes)
     EXECUTE FUNCTION bases_recount();
 
+-- == Records ==
+
+-- A new or rebuilt replica lacks the repository's record, and a scrub also replaces a damaged one.
+CREATE FUNCTION record_due() RETURNS trigger LANGUAGE plpgsql AS $$
+BEGIN
+    INSERT INTO due_records (fileserver_id, repository_id, due_at)
+    VALUES (NEW.fileserver_id, NEW.repository_id, (SELECT now FROM clock))
+        ON CONFLICT (fileserver_id, repository_id) DO UPDATE SET due_at = due_records.due_at + 1;
+    RETURN NULL;
+END $$;
+CREATE TRIGGER record_due AFTER UPDATE OF in_sync, scrubbed_at ON replicas FOR EACH ROW
+    WHEN (NEW.in_sync AND (NOT OLD.in_sync OR NEW.scrubbed_at > COALESCE(OLD.scrubbed_at, 0)))
+    EXECUTE FUNCTION record_due();
+
 -- == Goal events ==
 
 -- Records the time of an event. Pushes and heartbeats change none of the watched columns.

@@ -131,6 +131,16 @@ CREATE TRIGGER base_changed AFTER UPDATE OF base_id, shared_bytes ON replicas
        SET links = fileserver_bases.links + 1, bytes = excluded.bytes;
 END;
 
+-- == Records ==
+
+-- A new or rebuilt replica lacks the repository's record, and a scrub also replaces a damaged one.
+CREATE TRIGGER record_due AFTER UPDATE OF in_sync, scrubbed_at ON replicas
+    WHEN (NEW.in_sync AND (NOT OLD.in_sync OR NEW.scrubbed_at > COALESCE(OLD.scrubbed_at, 0))) BEGIN
+    INSERT INTO due_records (fileserver_id, repository_id, due_at)
+    VALUES (NEW.fileserver_id, NEW.repository_id, (SELECT now FROM clock))
+        ON CONFLICT (fileserver_id, repository_id) DO UPDATE SET due_at = due_records.due_at + 1;
+END;
+
 -- == Goal events ==
 
 -- These record the time of an event. Pushes and heartbeats change none of the watched columns.

@@ -11,6 +11,7 @@ CREATE TABLE fleet (
     fleet_id        TEXT NOT NULL,                    -- identifies the fleet in grants and on fileserver disks
     checksum_key_id BIGINT NOT NULL,                  -- identifies the key and the checksum format
     checksum_key    BYTEA NOT NULL,                   -- 32 secret bytes
+    recovery_key_id TEXT,                             -- names the recovery key that signs and seals
     created_at      BIGINT NOT NULL                   -- creation time
 );
 
@@ -18,13 +19,21 @@ CREATE TABLE fleet (
 CREATE TABLE fleet_settings (
     id                         BIGINT PRIMARY KEY CHECK (id = 1),  -- always 1
     backup_store               TEXT,                             -- the controllers' backup.url, or NULL if backups are disabled
-    backup_store_since         BIGINT NOT NULL DEFAULT 0,        -- when backup_store last changed
+    backup_store_since         BIGINT NOT NULL DEFAULT 0,        -- when the store was last found emptied or replaced
+    backup_store_marker        BIGINT NOT NULL DEFAULT 0,        -- the identity marker that the store must have, or 0
+    backup_store_mount         TEXT,                             -- mount point of the directory that got the marker
     lfs_store                  TEXT,                             -- the controllers' lfs.url, or NULL if LFS is disabled
     lfs_suspect_since          BIGINT NOT NULL DEFAULT 0,        -- when lfs_store last changed or lost an object
     min_replication_factor     BIGINT NOT NULL DEFAULT 2         -- lower factors are refused and reported
         CHECK (min_replication_factor BETWEEN 1 AND 3 AND min_replication_factor <= default_replication_factor),
     routing_rules              TEXT NOT NULL DEFAULT '',         -- the routing rules for reads
-    rebuilt_at                 BIGINT,                           -- start of a rebuild, until an operator applies a revision
+    recovery_hold              TEXT                              -- what a recovery waits for, or NULL
+        CHECK (recovery_hold IN ('policy', 'restore', 'review')),
+    former_locations           JSONB NOT NULL DEFAULT '[]',      -- zones and labels in the fleet that this one was restored from
+    recovered_from             TEXT,                             -- the fleet whose description was last put into force
+    superseded_through         BIGINT NOT NULL DEFAULT 0,        -- fleet descriptions up to this version may be overwritten
+    description_versions       TEXT NOT NULL DEFAULT '[]',       -- so may these, which this database created; a JSON array
+    description_digest         TEXT NOT NULL DEFAULT '',         -- identifies the content of the last of them
     default_replication_factor BIGINT NOT NULL                   -- for new repositories
         CHECK (default_replication_factor BETWEEN 1 AND 64)
 );
@@ -40,6 +49,7 @@ INSERT INTO fleet_settings (id, default_replication_factor) VALUES (1, 3);
 --   scan_drift                           discrepancies found by the background scan
 --   population_corrections               row count corrections; invalidates older recounts
 --   swept_revision                       last revision whose placement rules covered every repository
+--   resign_through                       records up to this repository ID were signed by a previous key
 --   event@<name>                         time of the last such goal event, maintained by triggers
 CREATE TABLE counters (
     name  TEXT PRIMARY KEY,  -- counter name
@@ -50,7 +60,7 @@ INSERT INTO counters (name, value) VALUES
     ('repositories', 0), ('replicas', 0), ('fileservers', 0), ('owners', 0),
     ('event@repository-changed', 0), ('event@replication-changed', 0), ('event@fileserver-changed', 0),
     ('scan_after', 0), ('scan_until', 0), ('scan_at', 0), ('scan_drift', 0),
-    ('population_corrections', 0), ('swept_revision', 0);
+    ('population_corrections', 0), ('swept_revision', 0), ('resign_through', 0);
 
 -- Failure domains.
 CREATE TABLE racks (
@@ -213,6 +223,7 @@ CREATE TABLE components (
     lfs_store_error TEXT,         -- why it could not use the LFS store at its last heartbeat
     backup_store_error TEXT,      -- the same for the backup store
     redis_error TEXT,             -- the same for Redis
+    recovery_key_error TEXT,      -- the same for the fleet's recovery key
     programs   JSONB,             -- a worker's programs: whether each name is harmless
     revoked_at BIGINT             -- when the key was revoked
 );
@@ -362,6 +373,8 @@ CREATE TABLE repositories (
     -- while one is requested. Later pushes keep the value, so they do not touch the index.
     backup_due_since    BIGINT DEFAULT 0,
     backup_changes      BIGINT NOT NULL DEFAULT 0,        -- counts changes, to detect one during a backup
+    backed_up_changes   BIGINT NOT NULL DEFAULT -1,       -- backup_changes at the last backup
+    record_version      BIGINT NOT NULL DEFAULT 1,        -- version of the record, or 0 if a rebuild found none
     full_backup_from    BIGINT NOT NULL DEFAULT 0,        -- chains begun at a lower backup_changes are not extended
     -- Last comparison of lfs_objects with the stores. 0 while one is requested, and NULL if the
     -- repository has no LFS objects.
@@ -385,6 +398,7 @@ CREATE INDEX repositories_backup_due ON repositories (backup_due_since)
     WHERE backup_due_since IS NOT NULL;
 CREATE INDEX repositories_lfs_verify_order ON repositories (lfs_verified_at)
     WHERE lfs_verified_at IS NOT NULL;
+CREATE INDEX repositories_unrecorded ON repositories (id) WHERE record_version = 0;
 CREATE INDEX repositories_removed ON repositories (id) WHERE removed_at IS NOT NULL;
 CREATE INDEX repositories_removed_name ON repositories (removed_name) WHERE removed_name IS NOT NULL;
 -- Gives the replication factor without reading the row: it is 3 unless listed here.
@@ -482,11 +496,16 @@ CREATE TABLE backup_chains (
     version       BIGINT NOT NULL DEFAULT 0,  -- repository version at the last point
     backed_up_at  BIGINT NOT NULL DEFAULT 0,  -- time of the last point
     verified_at   BIGINT NOT NULL DEFAULT 0,  -- last trial restore, or 0 if none has run or it failed
+    verified_point TEXT,                      -- the point that was restored then
+    unverified_points BIGINT NOT NULL DEFAULT 0,  -- points added since
     error         TEXT,                       -- why the last trial restore failed
     superseded_at BIGINT,                     -- start of the retention, or NULL for the current chain
     UNIQUE (repository_id, chain)
 );
 CREATE INDEX backup_chains_verify_order ON backup_chains (verified_at) WHERE superseded_at IS NULL;
+CREATE INDEX backup_chains_extended ON backup_chains (verified_at)
+    WHERE superseded_at IS NULL AND unverified_points > 0;
+CREATE INDEX backup_chains_write_order ON backup_chains (backed_up_at) WHERE superseded_at IS NULL;
 CREATE INDEX backup_chains_superseded ON backup_chains (superseded_at) WHERE superseded_at IS NOT NULL;
 
 -- The Git LFS objects that each repository should have, and those that an operator purged.
@@ -502,16 +521,6 @@ CREATE TABLE lfs_objects (
 CREATE INDEX lfs_objects_by_state ON lfs_objects (state, checked_at);
 CREATE INDEX lfs_objects_scrub_order ON lfs_objects (repository_id, state, checked_at);
 
--- Removals and undeletes that have yet to be recorded next to a replica on disk.
-CREATE TABLE removal_markers (
-    repository_id BIGINT NOT NULL,   -- repository
-    fileserver_id BIGINT NOT NULL,   -- fileserver that has not stored the marker yet
-    removed       BOOLEAN NOT NULL,  -- false after an undelete
-    changed_at    BIGINT NOT NULL,   -- time of the removal or undelete
-    version       BIGINT NOT NULL,   -- repository version at that time
-    PRIMARY KEY (repository_id, fileserver_id)
-);
-
 -- Imports and creations in progress.
 CREATE TABLE imports (
     id                 BIGINT PRIMARY KEY,               -- reserved repository ID
@@ -525,6 +534,7 @@ CREATE TABLE imports (
     bytes              BIGINT NOT NULL,                  -- size estimated by the client
     fileserver_ids     JSONB NOT NULL,                   -- fileservers chosen by placement
     labels             JSONB NOT NULL DEFAULT '{}',      -- labels that the repository starts with
+    active_at          BIGINT NOT NULL DEFAULT 0,        -- renewed while a process works on it
     created_at         BIGINT NOT NULL                   -- start time
 );
 
@@ -564,6 +574,7 @@ CREATE TABLE replicas (
     indexed           BOOLEAN NOT NULL DEFAULT FALSE,   -- has a bitmap and a commit-graph
     -- size of the packs and loose objects beside the main pack, which a repack would merge into it
     unpacked_bytes    BIGINT NOT NULL DEFAULT 0,
+    old_packs         BIGINT NOT NULL DEFAULT 0,        -- replaced packs that await deletion
     repacked_at       BIGINT,                           -- last repack
     copied_from       BIGINT,                           -- source fileserver while creating, so a retry can resume
     base_id           TEXT,                             -- base that the replica links, if any
@@ -578,8 +589,17 @@ CREATE INDEX replicas_leaving ON replicas (fileserver_id, base_id, bytes, shared
     WHERE state IN ('leaving', 'removing');
 -- Repack candidates. A goal with lower thresholds scans the table instead.
 CREATE INDEX replicas_unpacked ON replicas (repository_id, fileserver_id)
-    WHERE packs > 50 OR loose > 2000 OR unpacked_bytes > 1048576
+    WHERE packs > 50 OR loose > 2000 OR unpacked_bytes > 1048576 OR old_packs > 0
        OR (bytes > 67108864 AND NOT indexed);
+
+-- Replicas whose agent has yet to store the repository's current record.
+CREATE TABLE due_records (
+    fileserver_id BIGINT NOT NULL,  -- fileserver
+    repository_id BIGINT NOT NULL,  -- repository
+    due_at        BIGINT NOT NULL,  -- when it became due, plus one for each later change
+    PRIMARY KEY (fileserver_id, repository_id),
+    FOREIGN KEY (repository_id, fileserver_id) REFERENCES replicas (repository_id, fileserver_id) ON DELETE CASCADE
+) /* WITHOUT ROWID */;
 
 -- The bases that replicas link on each fileserver. Triggers on replicas maintain it.
 CREATE TABLE fileserver_bases (
@@ -638,6 +658,8 @@ CREATE TABLE mirrors (
     created_at    BIGINT NOT NULL,            -- when the repository became a mirror
     pulled_at     BIGINT,                     -- start of the last successful pull
     error         TEXT,                       -- why the last pull failed; NULL after a success
+    lfs_retries   BIGINT NOT NULL DEFAULT 0,  -- scans in a row that have left LFS objects missing
+    lfs_retry_at  BIGINT NOT NULL DEFAULT 0,  -- when a scheduled pull may scan for them again
     lfs_warning   TEXT                        -- describes LFS objects that could not be copied
 );
 CREATE INDEX mirrors_due ON mirrors (due_at);
@@ -645,14 +667,17 @@ CREATE INDEX mirrors_due ON mirrors (due_at);
 -- Credentials for the upstreams of mirrors.
 CREATE TABLE mirror_credentials (
     repository_id BIGINT PRIMARY KEY REFERENCES mirrors (repository_id) ON DELETE CASCADE,  -- mirror
-    credentials   TEXT NOT NULL  -- JSON with the secrets in plain text
+    credentials   TEXT NOT NULL  -- sealed with the recovery key
 );
 
--- Pending operator requests to make one replica authoritative.
+-- Pending operator requests to make one replica or one backup point authoritative.
 CREATE TABLE adoptions (
-    repository_id BIGINT PRIMARY KEY,  -- repository
-    fileserver_id BIGINT NOT NULL,     -- fileserver of the chosen replica
-    requested_at  BIGINT NOT NULL      -- request time
+    repository_id         BIGINT PRIMARY KEY,              -- repository
+    fileserver_id         BIGINT,                          -- fileserver of the chosen replica
+    backup_point          TEXT,                            -- the chosen point, if there is no fileserver_id
+    allow_unauthenticated BOOLEAN NOT NULL DEFAULT FALSE,  -- whether the point needs no valid signature
+    replaces_version      BIGINT,                          -- version that the point replaces; NULL once it has
+    requested_at          BIGINT NOT NULL                  -- request time
 );
 
 -- The latest request to purge each repository's unreachable objects.

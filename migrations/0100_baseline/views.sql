@@ -168,13 +168,17 @@ CREATE VIEW fileserver_status AS
 
 -- Repositories whose backup is out of date, including removed and purged ones.
 CREATE VIEW due_backups AS
-  SELECT id AS repository_id, backup_due_since AS due_since, bytes
-    FROM repositories
-   WHERE backup_due_since IS NOT NULL
-  UNION ALL
-  SELECT repository_id, backup_due_since, CAST(0 AS BIGINT)
-    FROM tombstones
-   WHERE backup_due_since IS NOT NULL;
+  SELECT repository_id, due_since, bytes,
+         CASE WHEN due_since < 0 THEN 'backup requested'
+              WHEN due_since = 0 THEN 'no backup yet'
+              ELSE 'changed since the last backup' END AS reason
+    FROM (SELECT id AS repository_id, backup_due_since AS due_since, bytes
+            FROM repositories
+           WHERE backup_due_since IS NOT NULL
+          UNION ALL
+          SELECT repository_id, backup_due_since, CAST(0 AS BIGINT)
+            FROM tombstones
+           WHERE backup_due_since IS NOT NULL) AS due;
 
 -- Chains that may be deleted: those with a newer verified chain, and those of removed repositories.
 CREATE VIEW expirable_backup_chains AS
@@ -210,7 +214,8 @@ CREATE VIEW healthy_replicas AS
 -- replicas_verify_order and replicas_scrub_order.
 CREATE VIEW replica_details AS
   SELECT r.repository_id, r.fileserver_id, p.name AS repository, p.owner, r.state, r.in_sync,
-         r.bytes, r.packs, r.loose, r.unpacked_bytes, r.indexed, r.verified_at, r.scrubbed_at,
+         r.bytes, r.packs, r.loose, r.unpacked_bytes, r.old_packs, r.indexed,
+         r.verified_at, r.scrubbed_at,
          r.fileserver_id NOT IN (SELECT id FROM fileservers WHERE health <> 'online') AS online,
          COALESCE(r.verified_at, r.repository_id) AS last_verified,
          COALESCE(r.scrubbed_at, r.state_since - r.repository_id % 3600000) AS last_scrubbed,
@@ -241,7 +246,8 @@ CREATE VIEW repository_redundancy AS
          (SELECT count(*) FROM replicas r
            WHERE r.repository_id = p.id AND r.state IN ('live', 'leaving') AND r.in_sync
              AND r.fileserver_id NOT IN (SELECT id FROM fileservers
-                                          WHERE empty_since IS NOT NULL)) AS intact_count,
+                                          WHERE empty_since IS NOT NULL
+                                             OR (lost_at IS NOT NULL AND health = 'offline'))) AS intact_count,
          (SELECT count(*) FROM healthy_replicas r WHERE r.repository_id = p.id) AS healthy_count,
          (SELECT count(*) FROM countable_replicas r
            WHERE r.repository_id = p.id) AS countable_count,
@@ -298,6 +304,7 @@ CREATE VIEW candidate_redundancy AS
          (SELECT p.created_at FROM repositories p WHERE p.id = s.repository_id),
          TRUE, s.replication_factor::BIGINT, s.replica_count::BIGINT,
          s.replica_count - CASE WHEN f.empty_since IS NOT NULL THEN 1
+                                WHEN f.lost_at IS NOT NULL AND f.health = 'offline' THEN 1
                                 WHEN NOT f.counts_for_replication OR f.health <> 'online' THEN 0
                                 ELSE 1 END::BIGINT,
          s.replica_count - CASE WHEN f.empty_since IS NOT NULL OR f.health = 'offline' THEN 1

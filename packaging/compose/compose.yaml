@@ -69,6 +69,7 @@ services:
       # For `docker compose exec controller trued`.
       TRUED_URL: http://127.0.0.1:7080
       TRUED_TOKEN: ${ADMIN_TOKEN:-}
+      TRUED_RECOVERY__KEY_FILE: /var/lib/trued/recovery.key
     ports: ["127.0.0.1:7080:8080"]
     volumes: ["controller:/var/lib/trued", "lfs:/srv/trued/lfs"]
     depends_on:
@@ -83,6 +84,7 @@ services:
     environment:
       <<: *settings
       TRUED_JOIN_TOKEN: ${WORKER_TOKEN:-}
+      TRUED_RECOVERY__KEY_FILE: /var/lib/trued/recovery.key
       TRUED_TELEMETRY__METRICS_LISTEN: 0.0.0.0:7099
     volumes: ["worker:/var/lib/trued", "backup:/srv/trued/backup", "lfs:/srv/trued/lfs"]
 

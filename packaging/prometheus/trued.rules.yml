@@ -113,7 +113,7 @@ groups:
           runbook: docs/runbook/REQUESTS_FAILING.md
 
       - alert: TruedBacklogStalled
-        expr: max(trued_health_code{code=~"BACKLOG_STALLED|REPAIR_FAILING|BACKUP_STORE_DOWN|HEALING_PAUSED"}) == 1
+        expr: max(trued_health_code{code=~"BACKLOG_STALLED|REPAIR_FAILING|BACKUP_STORE_DOWN|BACKUP_STORE_REPLACED|RECOVERY_KEY_MISSING|HEALING_PAUSED"}) == 1
         for: 5m
         labels: { severity: ticket }
         annotations:

@@ -88,6 +88,7 @@ impl Fleet {
         let admin = Admin {
             db: db.clone(),
             source,
+            recovery_keys: trued_testkit::recovery_keys(),
             definitions: trued_revisions::testing::install(db, [].into()).await,
             grace: GracePeriods::default(),
             default_schedule: None,

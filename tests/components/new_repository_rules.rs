@@ -10,6 +10,7 @@ use trued_model::ByteSize;
 use trued_model::fleet::ObjectFormat;
 use trued_model::labels::LabelChange;
 use trued_model::placement::NewRepository;
+use trued_model::recovery_hold::Location;
 use trued_revisions::Definitions;
 
 /// Returns databases with fileserver 1 in the zone `eu` and fileserver 2 in `us`.
@@ -28,6 +29,19 @@ async fn fleets() -> Vec<ScratchDatabase> {
     databases
 }
 
+fn new_repository(name: &str) -> NewRepository {
+    NewRepository {
+        name: name.to_owned(),
+        object_format: ObjectFormat::Sha256,
+        replication_factor: 2,
+        bytes: ByteSize::new(7),
+        labels: LabelChange::parse(&["home=eu", "secret"]).unwrap().set,
+        parent_id: None,
+        preferred: BTreeSet::new(),
+        shared_bytes: ByteSize::ZERO,
+    }
+}
+
 /// Returns the fileservers that a rule forbids, if it keeps what matches `condition` in the EU.
 async fn forbidden(
     scratch: &ScratchDatabase,
@@ -42,16 +56,7 @@ async fn forbidden(
          WHERE zone <> :home AND {condition};\n"
     );
     let rule = Goal::parse(Path::new("goals/x.sql"), &text, evaluator.engine()).unwrap();
-    let repository = NewRepository {
-        name: name.to_owned(),
-        object_format: ObjectFormat::Sha256,
-        replication_factor: 2,
-        bytes: ByteSize::new(7),
-        labels: LabelChange::parse(&["home=eu", "secret"]).unwrap().set,
-        parent_id: None,
-        preferred: BTreeSet::new(),
-        shared_bytes: ByteSize::ZERO,
-    };
+    let repository = new_repository(name);
     let found = evaluator.forbidden_for_new_repository(&rule, &repository).await?;
     Ok(found.into_iter().map(|id| id.0).collect())
 }
@@ -130,5 +135,33 @@ async fn strict_rule_may_read_only_columns_that_a_new_repository_has() {
             }
         }
         assert!(accepted.contains("parent_id") && !accepted.contains("lfs_bytes"), "{accepted:?}");
+    }
+}
+
+#[tokio::test]
+async fn assumed_location_fills_in_only_missing_labels_and_zones() {
+    for scratch in fleets().await {
+        for statement in [
+            "UPDATE racks SET zone = NULL WHERE id = 2",
+            "INSERT INTO fileserver_labels (fileserver_id, key, value) VALUES (1, 'region', 'eu')",
+        ] {
+            query(scratch.database(), statement).execute().await.unwrap();
+        }
+        let evaluator = GoalEvaluator::new(scratch.url()).unwrap();
+        let labels = LabelChange::parse(&["region=us"]).unwrap().set;
+        let location = Location { zone: Some("us".to_owned()), labels };
+        for condition in [
+            "zone = 'us'",
+            "fileserver_id IN (SELECT fileserver_id FROM fileserver_labels WHERE value = 'us')",
+        ] {
+            let text = format!(
+                "-- kind: strict-placement\n\
+                 SELECT repository_id, fileserver_id FROM placements WHERE {condition};"
+            );
+            let rule = Goal::parse(Path::new("goals/x.sql"), &text, evaluator.engine()).unwrap();
+            let repository = new_repository("a");
+            let found = evaluator.forbidden_in_location(&rule, &repository, &location).await;
+            assert_eq!(found.unwrap().iter().map(|id| id.0).collect::<Vec<_>>(), [2]);
+        }
     }
 }

@@ -34,6 +34,8 @@ admin() {
 
 has_accepted_disk() { [[ $(admin audit --action fileserver.accept-empty) == *join-token:* ]]; }
 
+recovery_key() { kubectl get secret trued-recovery-key --output 'jsonpath={.data.recovery\.key}'; }
+
 # Usage: set_token ROLE OPTIONS_OF_JOIN_TOKEN_CREATE...
 set_token() {
     local token
@@ -113,6 +115,7 @@ kubectl create secret tls tls --cert "$cluster/tls.crt" --key "$cluster/tls.key"
 say "validating the options that the rest of the test does not use"
 helm template other "$chart" --values "$work/values.yaml" --values - <<'END' |
 image: {pullSecrets: [{name: registry}]}
+recoveryKeySecret: recovered
 agent: {updateStrategy: OnDelete, storage: {class: local}, nodeSelector: {a: b}, tolerations: [{operator: Exists}]}
 controller: {env: [{name: A, value: b}], envFrom: [{secretRef: {name: s3}}], podAnnotations: {a: b}}
 worker: {volumes: [{name: backup, emptyDir: {}}], volumeMounts: [{name: backup, mountPath: /backup}]}
@@ -129,6 +132,11 @@ for role in agent controller worker router; do
     expect_error no kubectl auth can-i get secret/trued-admin-token --as "system:serviceaccount:git:trued-$role"
 done
 [ ! -e "/proc/$(cat "$cluster/pids/trued-agent-0")/root/run/trued/database" ] || fail "an agent has the database password"
+first_key=$(recovery_key)
+[ -n "$first_key" ] || fail "the recovery key is not in its Secret"
+for role in agent router; do
+    [ ! -e "/proc/$(cat "$cluster/pids/trued-$role-0")/root/run/trued/recovery" ] || fail "the $role has the recovery key"
+done
 
 export GIT_SSL_CAINFO=$cluster/ca.crt
 url=https://alice:$(admin token create alice --kind git --write '**')@127.0.0.1/demo.git
@@ -197,4 +205,6 @@ api=(env "SSL_CERT_FILE=$cluster/ca.crt" "$trued" --url https://127.0.0.1 status
 wait_until "the fleet is healthy" env "TRUED_TOKEN=$TRUED_TOKEN" "${api[@]}"
 expect_error token "${api[@]}"
 assert_no_push_lost "${url/https/http}"
+expect "the recovery key after the upgrades" "$first_key" "$(recovery_key)"
+
 say passed

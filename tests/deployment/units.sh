@@ -237,6 +237,9 @@ for host in fs-1 fs-2 fs-3; do
     admin fileserver ok-to-stop "$host" --release >/dev/null
 done
 wait_until "the fleet is healthy" admin status
+for host in rt-1 fs-1; do
+    [ -z "$(on "$host" find /var/lib/trued -name recovery.key)" ] || fail "$host has the recovery key"
+done
 
 say "removing the package, which stops the units"
 for host in "${hosts[@]}"; do

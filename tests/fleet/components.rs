@@ -121,6 +121,7 @@ impl ChaosFleet {
             faketime,
         };
         fleet.on_database(&["migrate"]);
+        trued_testkit::write_recovery_key(directory);
         assert!(fleet.install(|_| quick_repairs()));
         assert!(fleet.install_file(residency::PATH, residency::RULE));
         assert!(fleet.install_file(storage_limit::PATH, storage_limit::GOAL));
@@ -394,7 +395,7 @@ impl ChaosFleet {
         expect_success(arguments, self.run(arguments), String::new)
     }
 
-    fn json(&self, arguments: &[&str]) -> Option<Value> {
+    pub fn json(&self, arguments: &[&str]) -> Option<Value> {
         let output = self.run(&[arguments, &["-o", "json"]].concat());
         serde_json::from_slice(&output.stdout).ok()
     }

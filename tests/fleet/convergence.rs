@@ -3,7 +3,7 @@
 use super::components::{COMPONENTS, ChaosFleet};
 use super::model::Model;
 use super::promises::Promise;
-use super::{corruption, disks, network};
+use super::{corruption, disks, leftovers, network};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::{Duration, Instant};
 use trued_testkit::{secs, wait_until};
@@ -76,6 +76,20 @@ fn wait_until_nothing_is_open(fleet: &ChaosFleet) {
             other => Err(other.to_owned()),
         }
     });
+}
+
+/// Waits until an idle fleet has deleted or reported everything that it does not need.
+pub fn check_leftovers(fleet: &ChaosFleet, model: &Model, timeout: Duration) {
+    let deadline = Instant::now() + timeout;
+    let mut unreported = leftovers::find_unreported(fleet, &model.roots);
+    while !unreported.is_empty() && Instant::now() < deadline {
+        std::thread::sleep(secs(2));
+        unreported = leftovers::find_unreported(fleet, &model.roots);
+    }
+    for path in unreported {
+        let message = format!("status does not report the leftover {}", path.display());
+        model.judge.report(Promise::HealthIsTrue, message);
+    }
 }
 
 /// Stops the fleet, and checks that nothing is left over. `faults` is the number that was injected.

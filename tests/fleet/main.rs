@@ -18,6 +18,7 @@ mod disks;
 mod faults;
 mod git_wrapper;
 mod ledger;
+mod leftovers;
 mod model;
 mod network;
 mod operations;
@@ -175,12 +176,14 @@ fn run(
         tune(fleet, model, QUICK_MAINTENANCE, false);
         if model.calm.holds() {
             convergence::check_idle(fleet, model);
+            rounds::lose_every_replica(fleet, &mut clients[0]);
         }
         rounds::audit(model, &mut clients);
         if !model.judge.violations().is_empty() {
             return;
         }
     }
+    convergence::check_leftovers(fleet, model, convergence::RECOVERY_TIMEOUT);
     convergence::check_shutdown(fleet, model, faults.count());
 }
 

@@ -21,7 +21,7 @@ pub enum Promise {
     /// A request that is documented to work does, when no fault is active.
     RequestsWork,
     /// If a repository keeps failing its clients for [`MAX_UNREPORTED`], other than by a deliberate
-    /// refusal, status is not `HEALTH_OK`.
+    /// refusal, status is not `HEALTH_OK`. Nor is it while a leftover waits for a person.
     HealthIsTrue,
     /// After the faults stop, the fleet converges unaided.
     Converges,

@@ -1,4 +1,5 @@
-//! The phases of a round: one silent fault, a storm of faults, the recovery, a calm and an audit.
+//! The phases of a round: one silent fault, a storm of faults, the recovery, a calm, the loss of
+//! every replica of one repository, and an audit.
 
 use super::clients::Client;
 use super::components::{CONTROLLERS, ChaosFleet};
@@ -6,11 +7,12 @@ use super::convergence::{self, RECOVERY_TIMEOUT};
 use super::corruption;
 use super::faults::{FaultInjector, FaultKind, FaultSchedule};
 use super::model::Model;
-use super::operations::{AUDITS, Agenda, Audit, lifecycle, reads, writes};
+use super::operations::{AUDITS, Agenda, Audit, creation, lifecycle, reads, writes};
 use super::promises::{MAX_UNREPORTED, Promise};
 use super::transport::Role;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
+use trued_testkit::up::replica_path;
 use trued_testkit::{secs, wait_until};
 
 /// Faults that no heartbeat shows.
@@ -155,6 +157,30 @@ pub fn calm(model: &Model, agenda: &Agenda, duration: Duration) {
         std::thread::sleep(Duration::from_millis(100));
     }
     println!("calm for {:?}", started.elapsed());
+}
+
+/// Backs up a random repository of an idle fleet, deletes all its replicas, and waits until it has
+/// healed under the same ID. The audit then shows that it has lost nothing.
+pub fn lose_every_replica(fleet: &mut ChaosFleet, client: &mut Client) -> Option<()> {
+    let model = client.model;
+    let repositories = model.repositories();
+    let repository = &repositories[client.rng.index(repositories.len())];
+    let (name, _guard) = lifecycle::hold_name(client, repository)?;
+    creation::back_up(client, repository, &name)?;
+
+    println!("deleting every replica of {repository}");
+    model.calm.end();
+    repository.intact.end();
+    let replicas = model.roots.iter().map(|root| root.join(replica_path(repository.id)));
+    for replica in replicas.filter(|replica| replica.exists()) {
+        std::fs::remove_dir_all(replica).expect("remove a replica");
+    }
+    convergence::check_recovery(fleet, model, RECOVERY_TIMEOUT);
+    if model.calm.holds() {
+        model.count("healed from a backup");
+        convergence::check_idle(fleet, model);
+    }
+    Some(())
 }
 
 /// Reads back everything that was acknowledged. In a calm, a failed read is a violation too.

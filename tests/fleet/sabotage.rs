@@ -2,7 +2,7 @@
 
 use super::clients::Client;
 use super::components::{CONTROLLERS, ChaosFleet, WORKERS};
-use super::convergence::{RECOVERY_TIMEOUT, check_recovery};
+use super::convergence::{RECOVERY_TIMEOUT, check_leftovers, check_recovery};
 use super::operations::{creation, lfs, reads, writes};
 use super::promises::Promise;
 use super::storage_limit::{self, Growth, await_growth};
@@ -37,6 +37,11 @@ fn each_check_notices_its_broken_promise() {
     client.insist(|client| writes::push(client, repository)).expect("push");
     rounds::audit(&model, std::slice::from_mut(&mut client));
     assert_eq!(newly_broken(), []);
+
+    // The fleet forgets the LFS objects of a fork.
+    std::fs::create_dir_all(directory.path().join("lfs/lfs/fleet/1/object")).expect("created");
+    check_leftovers(&fleet, &model, secs(0));
+    assert_eq!(newly_broken(), [Promise::HealthIsTrue]);
 
     // The fleet lets an owner grow that the model takes for limited.
     await_growth(&mut client, repository, Growth::Refused, secs(0));

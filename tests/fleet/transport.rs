@@ -127,6 +127,7 @@ pub struct Endpoints {
     /// Empty if OpenSSH is not installed.
     pub ssh_commands: BTreeMap<Access, String>,
     pub backup_store: PathBuf,
+    recovery_key: PathBuf,
     api_tokens: BTreeMap<Role, String>,
     network: Network,
 }
@@ -153,6 +154,7 @@ impl Endpoints {
             ssh_urls: (0..ROUTERS).map(|router| fleet.ssh_url(router)).collect(),
             ssh_commands,
             backup_store: fleet.directory.join("backups"),
+            recovery_key: fleet.directory.join("recovery.key"),
             api_tokens: api_tokens.into(),
             network: fleet.network.clone(),
         }
@@ -161,6 +163,7 @@ impl Endpoints {
     /// Runs `trued ARGUMENTS -o json`.
     pub fn trued(&self, controller: usize, role: Role, arguments: &[&str]) -> Response {
         let mut command = api_command(&self.network, controller, COMMAND_TIMEOUT, arguments);
+        command.env("TRUED_RECOVERY__KEY_FILE", &self.recovery_key);
         Response::of(command.args(["-o", "json"]).env("TRUED_TOKEN", &self.api_tokens[&role]))
     }
 }

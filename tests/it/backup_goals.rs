@@ -1,12 +1,17 @@
 //! The backup goals write small increments, replace a corrupt chain and expire old ones.
 
 use serde_json::Value;
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::Command;
+use trued_object_store::Digest;
 use trued_testkit::git::{git, git_client_ok};
-use trued_testkit::source::heavy;
+use trued_testkit::process::trued;
+use trued_testkit::s3::S3Server;
+use trued_testkit::source::{heavy, small};
 use trued_testkit::up::{LocalFleet, assert_healthy};
-use trued_testkit::{secs, wait_until};
+use trued_testkit::{require_full_run, secs, skip, wait_until};
 
 /// Returns the sorted files below `directory` whose names end with `suffix`.
 pub fn files(directory: &Path, suffix: &str) -> Vec<PathBuf> {
@@ -102,4 +107,125 @@ fn goals_write_verify_replace_and_expire_chains() {
     wait_for_files(site, "removed", 1);
     set(&up, "backups-expire", "retention=1ms");
     wait_for_files(site, "", 0);
+}
+
+/// Starts a fleet with a verified backup of `site`.
+fn backed_up_fleet(url: &str, environment: &[(&'static str, String)]) -> LocalFleet {
+    let mut up = LocalFleet::idle(&["--fileservers", "3", "--schedule", "0 0 0 1 1 *"]);
+    up.environment.extend_from_slice(environment);
+    up.environment.push(("TRUED_BACKUP__URL", url.to_owned()));
+    up.launch();
+    up.schedule_goals(&["backups-verified", "backups-current"], 2);
+    up.run_ok(&["repo", "import", small(&up.sources(), "site", 1).to_str().unwrap()]);
+    wait_for_backup(&up, "the full backup is verified", |backup| backup["verified_at"].is_i64());
+    up
+}
+
+#[test]
+fn backups_after_a_rotation_do_not_need_the_old_key() {
+    let store = tempfile::tempdir().unwrap();
+    let up = backed_up_fleet(store.path().to_str().unwrap(), &[]);
+    let key_file = up.data().join("recovery.key");
+    let old_key = fs::read_to_string(&key_file).unwrap();
+    let database = format!("sqlite:{}", up.data().join("trued.db").display());
+    let mut init = trued();
+    init.args(["init", "--new-recovery-key", "--database-url", &database, "--credentials"]);
+    init.arg(up.data().join("keys/controller.json")).env("TRUED_RECOVERY__KEY_FILE", &key_file);
+    assert!(init.output().unwrap().status.success());
+    wait_for_backup(&up, "a new chain starts", |backup| backup["chains"] == 2);
+
+    let keys = fs::read_to_string(&key_file).unwrap();
+    fs::write(&key_file, keys.strip_suffix(&old_key).unwrap()).unwrap();
+    up.run_ok(&["backup", "restore", "site", "--name", "copy", "--dry-run"]);
+}
+
+/// Checks that the fleet reports and refills its store after `empty_store`.
+fn assert_refills(up: &LocalFleet, empty_store: impl FnOnce()) {
+    let backup = || up.json(&["repo", "show", "site"])["backup"].take();
+    let first = backup()["verified_point"].take();
+    up.run_ok(&["backup", "now", "site"]);
+    wait_for_backup(up, "a point is added", |backup| backup["unverified_points"] == 1);
+    let shown = up.run_ok(&["repo", "show", "site"]);
+    assert!(shown.contains(&format!("point {} verified", first.as_str().unwrap())), "{shown}");
+
+    up.run_ok(&["exception", "pause", "backups-current", "--for", "1h", "--reason", "test"]);
+    empty_store();
+    let health = || up.json(&["status"])["health"].to_string();
+    let wait_for_code = |is_raised: bool| {
+        wait_until("the health code changes", secs(90), || {
+            let health = health();
+            if health.contains("BACKUP_STORE_REPLACED") == is_raised { Ok(()) } else { Err(health) }
+        });
+    };
+    wait_for_code(true);
+    assert!(backup()["verified_at"].is_null() && backup()["due"] == true, "{}", backup());
+    up.run_ok(&["exception", "end", "backups-current"]);
+    wait_for_code(false);
+    up.run_ok(&["backup", "restore", "site", "--name", "copy", "--dry-run"]);
+}
+
+#[test]
+fn an_emptied_s3_bucket_is_refilled() {
+    if !require_full_run() {
+        return;
+    }
+    let Some(server) = S3Server::start() else { return skip("needs curl, and minio or weed") };
+    let variables: BTreeMap<_, _> = server.environment.iter().cloned().collect();
+    let user = ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"].map(|name| &*variables[name]);
+    let request = |method: &str, path: &str| {
+        let mut curl = Command::new("curl");
+        curl.args(["-sSf", "--aws-sigv4", "aws:amz:us-east-1:s3", "--user", &user.join(":")]);
+        curl.args(["-X", method, &format!("{}/{path}", variables["AWS_ENDPOINT"])]);
+        let output = curl.output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8(output.stdout).unwrap()
+    };
+
+    let up = backed_up_fleet("s3://trued/backup", &server.environment);
+    assert_refills(&up, || {
+        // The fleet may renew its marker between a listing and the deletions.
+        for _ in 0..2 {
+            for entry in request("GET", "trued").split("<Key>").skip(1) {
+                request("DELETE", &format!("trued/{}", entry.split_once('<').unwrap().0));
+            }
+        }
+    });
+}
+
+#[test]
+fn an_emptied_store_is_refilled_and_a_forged_point_is_refused_and_replaced() {
+    let directory = tempfile::tempdir().unwrap();
+    let store = directory.path().join("store");
+    fs::create_dir(&store).unwrap();
+    let up = backed_up_fleet(store.to_str().unwrap(), &[]);
+    assert_refills(&up, || {
+        fs::rename(&store, directory.path().join("lost")).unwrap();
+        fs::create_dir(&store).unwrap();
+    });
+    for name in [".manifest", "record", "description"] {
+        wait_for_files(&store, name, 1);
+    }
+
+    // The name index is unsigned, so an entry must not pass the repository off as another.
+    let hash = |text: &str| Digest::of(text.as_bytes()).sha256.to_string();
+    let entry = |name| store.join("backup-names").join(hash(name));
+    fs::rename(entry("site"), entry("bank")).unwrap();
+    assert_eq!(up.run(&["backup", "restore", "bank", "--dry-run"]).status.code(), Some(2));
+    fs::rename(entry("bank"), entry("site")).unwrap();
+
+    wait_for_backup(&up, "the new chain is verified", |backup| backup["verified_at"].is_i64());
+    let file = files(&store, ".manifest").remove(0);
+    let mut manifest: Value = serde_json::from_slice(&fs::read(&file).unwrap()[65..]).unwrap();
+    manifest.as_object_mut().unwrap().remove("signature").unwrap();
+    fs::write(file, format!("{}\n{manifest}", hash(&manifest.to_string()))).unwrap();
+    assert_eq!(up.run(&["backup", "list"]).status.code(), Some(1));
+    let restore = ["backup", "restore", "site", "--name", "copy", "--dry-run"];
+    let refused = up.run(&restore);
+    assert!(!refused.status.success());
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("not signed"), "{refused:?}");
+    up.run_ok(&[&restore[..], &["--allow-unauthenticated"]].concat());
+
+    set(&up, "backups-verified", "age=1ms");
+    wait_for_backup(&up, "a new chain replaces the forged one", |backup| backup["chains"] == 3);
+    up.run_ok(&restore);
 }

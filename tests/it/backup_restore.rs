@@ -219,6 +219,8 @@ fn start(environment: &Environment) -> LocalFleet {
     let mut up = LocalFleet::idle(&["--fileservers", "3", "--schedule", "0 0 0 1 1 *"]);
     up.environment.clone_from(environment);
     up.environment.push(("TRUED_ROUTER__HIDE_REFS", "refs/pull".to_owned()));
+    fs::create_dir_all(up.data()).expect("create directory");
+    trued_testkit::write_recovery_key(&up.data());
     up.launch();
     up.set_goal("backups-current", &["schedule=* * * * * *"]);
     up

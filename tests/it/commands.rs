@@ -45,6 +45,8 @@ const COMMANDS: &[(&str, &str, i32)] = &[
     ("repo undo", "demo --yes", 0),
     ("repo undo", "demo 999999 --yes", 2),
     ("repo adopt", "demo --fileserver HOLDER --reason x --yes --dry-run", 0),
+    ("repo adopt", "demo --reason x", 2),
+    ("repo abandon", "1 --reason x --yes", 2),
     ("repo rename", "demo demo-2 --dry-run", 0),
     ("repo scrub", "demo --dry-run", 0),
     ("repo purge-unreachable", "demo --reason x --dry-run", 0),

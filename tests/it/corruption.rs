@@ -78,7 +78,7 @@ fn prepare(replica: &Path, kind: &str) -> PathBuf {
 }
 
 /// Changes a file in place and preserves its modification time.
-fn edit(path: &Path, change: impl FnOnce(&mut Vec<u8>)) {
+pub fn edit(path: &Path, change: impl FnOnce(&mut Vec<u8>)) {
     let modified = path.metadata().and_then(|metadata| metadata.modified()).expect("read mtime");
     let mut bytes = fs::read(path).expect("readable");
     change(&mut bytes);
@@ -173,6 +173,34 @@ fn replicas_that_are_corrupt_in_different_objects_are_salvaged() {
         let quarantine =
             replica.path.ancestors().nth(4).expect("missing agent root").join("quarantine");
         assert!(fs::read_dir(quarantine).expect("read quarantine").count() > 0, "{replica:?}");
+    }
+}
+
+#[test]
+fn refs_that_are_damaged_on_every_replica_heal_without_a_backup() {
+    let directory = tempfile::tempdir().expect("create directory");
+    let mut fleet = start(directory.path());
+    let source = small(directory.path(), "project", 2);
+    for number in 0..3 {
+        git(&source, &["branch", &format!("b{number}"), "main"]);
+    }
+    git(&source, &["symbolic-ref", "HEAD", "refs/heads/b1"]);
+    let names = ["deleted", "garbled", "headless"];
+    for name in names {
+        fleet.run_ok(&["repo", "import", source.to_str().expect("UTF-8"), "--name", name]);
+        for (number, replica) in fleet.replicas(name).iter().enumerate() {
+            let branch = format!("refs/heads/b{number}");
+            match name {
+                "deleted" => drop(git(&replica.path, &["update-ref", "-d", &branch])),
+                "garbled" => fs::write(replica.path.join(branch), "?").expect("written"),
+                _ => fs::write(replica.path.join("HEAD"), "").expect("written"),
+            }
+        }
+        fleet.run_ok(&["repo", "scrub", name]);
+    }
+    fleet.start_worker();
+    for name in names {
+        wait_until_healthy(&fleet, name, &references(&source));
     }
 }
 

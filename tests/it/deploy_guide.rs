@@ -161,6 +161,9 @@ fn deployment_guide_reaches_an_authenticated_push() {
         .run("trued goal check --fixtures racks-differ")
         .expect("the goal and its fixture are built in");
 
+    let holders = shell.run("cd /var/lib/trued && cmp */recovery.key && echo */recovery.key");
+    assert_eq!(holders.as_deref(), Ok("controller/recovery.key worker/recovery.key"));
+
     assert_bad_tokens_are_refused(&shell);
     let same_root = "TRUED_JOIN_TOKEN=$AGENT_TOKEN trued agent --join https://ctl-1:7081 \
          --name fs-4 --listen 127.0.0.1:0 --agent-url https://fs-4:7090 \

@@ -1,6 +1,7 @@
 //! Tests inventory verification, rebuilding the database from disks, scrubbing and interrupted
 //! imports.
 
+use crate::records::wait_for_record;
 use crate::removal::evaluate_until_met;
 use crate::router::http_get;
 use std::collections::BTreeMap;
@@ -11,6 +12,7 @@ use trued_db::testing::postgres_server;
 use trued_model::ByteSize;
 use trued_model::fleet::ObjectFormat;
 use trued_model::id::FileserverId;
+use trued_testkit::description::wait_for_description;
 use trued_testkit::engine::{TestDatabase, psql};
 use trued_testkit::fleet::TestFleet;
 use trued_testkit::git::{git, git_command};
@@ -19,7 +21,7 @@ use trued_testkit::up::{LocalFleet, assert_healthy, check_healthy, replica_path}
 use trued_testkit::{secs, wait_until};
 
 /// Reads every file under a directory, except the agent's scratch files and operation log.
-fn read_tree(directory: &Path, into: &mut BTreeMap<PathBuf, Vec<u8>>) {
+pub fn read_tree(directory: &Path, into: &mut BTreeMap<PathBuf, Vec<u8>>) {
     for entry in std::fs::read_dir(directory).expect("read directory").flatten() {
         let path = entry.path();
         if path.is_dir() {
@@ -88,6 +90,9 @@ fn database_is_rebuilt_without_changing_disks() {
     assert_eq!(code, Some(0), "{printed}");
     assert!(printed.contains("18 replicas compared on 6 fileservers, 0 differ"), "{printed}");
     let before = rows(&fleet, &names);
+    for name in &names {
+        wait_for_record(&fleet.replicas(name), name);
+    }
 
     fleet.workers[0].kill();
     fleet.controller.as_mut().expect("running").kill();
@@ -192,15 +197,9 @@ fn removed_repositories_stay_removed_when_the_database_is_rebuilt() {
     fleet.agents[0].kill();
     fleet.run_ok(&["repo", "remove", "late", "--yes", "--reason", "test"]);
     fleet.restart_agent(1);
-    wait_until("the marker reaches the fileserver that was down", secs(60), || {
-        replica
-            .path
-            .with_extension("removal")
-            .metadata()
-            .map(drop)
-            .map_err(|error| error.to_string())
-    });
+    wait_for_record(&[replica], r#""removed_at_version":1"#);
     fleet.run_ok(&["repo", "create", "dup"]);
+    wait_for_record(&fleet.replicas("dup"), "dup");
     fleet.run_ok(&["repo", "undelete", "undeleted"]);
     let listings = |fleet: &TestFleet| {
         [&["repo", "list"][..], &["repo", "list", "--removed"]].map(|command| {
@@ -210,6 +209,8 @@ fn removed_repositories_stay_removed_when_the_database_is_rebuilt() {
         })
     };
     let before = listings(&fleet);
+    fleet.run_ok(&["fileserver", "label", "fs-3", "region=europe"]);
+    wait_for_description(&directory.path().join("fs-1"), "europe");
     fleet.controller.as_mut().expect("running").kill();
 
     fleet.database_url = format!("sqlite:{}", directory.path().join("rebuilt.sqlite").display());

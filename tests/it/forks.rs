@@ -5,6 +5,7 @@
 pub mod crashes;
 mod family;
 mod history;
+pub mod interrupted;
 mod sharing;
 
 use crate::content_api::has_own_history;
@@ -214,6 +215,7 @@ fn restore_without_the_parent(family: &mut Family) {
     }
     let restore = ["backup", "restore", "fork-1", "--name", "restored"];
     let mut command = trued();
+    command.env("TRUED_RECOVERY__KEY_FILE", fleet.directory.join("recovery.key"));
     command.env("TRUED_BACKUP__URL", family.backups()).args(["--url", &fleet.url]).args(restore);
     expect_success(&restore, command.output().unwrap(), || fleet.logs());
 

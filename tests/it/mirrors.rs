@@ -23,14 +23,14 @@ fn wait_for(up: &LocalFleet, what: &str, check: impl Fn(&Value) -> bool) -> Valu
 }
 
 /// Requests a pull and waits for it to succeed.
-fn pull(up: &LocalFleet) -> Value {
+pub fn pull(up: &LocalFleet) -> Value {
     let since = clock::now().as_millis();
     up.run_ok(&["mirror", "sync", "site"]);
     wait_for(up, "a pull succeeds", |mirror| mirror["pulled_at"].as_i64() >= Some(since))
 }
 
 /// Requests a pull and waits for it to fail with an error that contains `text`.
-fn failed_pull(up: &LocalFleet, text: &str) -> Value {
+pub fn failed_pull(up: &LocalFleet, text: &str) -> Value {
     up.run_ok(&["mirror", "sync", "site"]);
     wait_for(up, text, |mirror| mirror["error"].as_str().is_some_and(|error| error.contains(text)))
 }
@@ -170,6 +170,23 @@ fn mirror_copies_lfs_objects_over_ssh_with_rotated_credentials() {
     lfs::git(&root, &["clone", &url, "clone"]);
     lfs::assert_content(&root.join("clone/first.bin"), b"first");
     lfs::assert_content(&root.join("clone/late.bin"), b"late");
+
+    // Scheduled pulls retry an object too, although no ref changes.
+    up.run_ok(&["mirror", "set", "site", "--pull-interval", "1s"]);
+    pull(&up);
+    let wait_for_warning = |what: &str, expected: bool| {
+        wait_for(&up, what, |mirror| {
+            up.run(&["goal", "evaluate", "mirrors-fresh"]);
+            mirror["lfs_warning"].is_string() == expected
+        });
+    };
+    lfs::commit(&source, "later.bin", b"later");
+    lfs::git(&source, &["push", "--no-verify", &origin, "main"]);
+    wait_for_warning("the object is missing", true);
+    lfs::git(&source, &["lfs", "push", "--all", &origin, "main"]);
+    wait_for_warning("the object is retried", false);
+    lfs::git(&root, &["clone", &url, "later"]);
+    lfs::assert_content(&root.join("later/later.bin"), b"later");
 
     lfs::commit(&source, "refused.bin", b"refused");
     let refused = output_text(&lfs::try_git(&source, &["lfs", "push", &url, "main"]));

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 use trued_db::Database;
 use trued_db::settings::BackpressureSettings;
+use trued_testkit::description::wait_for_description;
 use trued_testkit::fleet::TestFleet;
 use trued_testkit::git::{git_client, output_text};
 use trued_testkit::postgres::PostgresServer;
@@ -110,6 +111,9 @@ fn repository_that_a_failover_forgot_keeps_its_id_and_is_recovered() {
     fleet.schedule_goals(&["replicas-suffice"], 3);
     let router = fleet.add_router("rt-1", &[]).git;
     let clone_url = |name: &str| format!("http://{router}/{name}.git");
+    // A failover that lost policy would put the fleet on hold.
+    fleet.set_policy(&["replication.minimum=1"]);
+    wait_for_description(&dir.join("fs-1"), "minimum");
     // Each repository gets its own fileserver, so that no agent notices a repeated ID.
     fleet.run_ok(&["fileserver", "quiesce", "fs-2", "--reason", "a test"]);
     let position = primary.query("postgres", "SELECT pg_current_wal_lsn()");
@@ -119,12 +123,12 @@ fn repository_that_a_failover_forgot_keeps_its_id_and_is_recovered() {
     });
     standby.stop();
 
-    fleet.set_policy(&["replication.minimum=1"]);
     fleet.run_ok(&["repo", "create", "first", "--replicas", "1"]);
     let first = fleet.json(&["repo", "show", "first"])["id"].as_i64();
     let source = init(&dir);
     commit(&source, "secret.bin", b"hello");
     git(&source, &["push", &clone_url("first"), "main"]);
+    crate::records::wait_for_record(&fleet.replicas("first"), "first");
 
     // Until it resumes, the only agent that knows the ID cannot report it.
     fleet.agents[0].signal("STOP");
@@ -139,7 +143,6 @@ fn repository_that_a_failover_forgot_keeps_its_id_and_is_recovered() {
     };
     retry(&["fileserver", "serve", "fs-2", "--reason", "a test"]);
     retry(&["fileserver", "set", "fs-1", "--weight", "0", "--reason", "a test"]);
-    retry(&["policy", "set", "replication.minimum=1", "--confirm", "0"]);
     retry(&["repo", "create", "second", "--replicas", "1"]);
     fleet.agents[0].signal("CONT");
     assert!(fleet.json(&["repo", "show", "second"])["id"].as_i64() > first);

@@ -11,6 +11,7 @@ use crate::batches::{
     queue_evacuation, replica_rows, wait_until_queued,
 };
 use crate::forks::crashes::repeat_until_it_exists;
+use crate::forks::interrupted::{assert_none_is_reported, wait_until_reported};
 use crate::removal::evaluate_until_met;
 use disks::Disks;
 use pusher::Pusher;
@@ -174,15 +175,23 @@ fn forks(site: &mut Site) {
         site.fleet.run_ok(&["repo", "fork", "large", name]);
         site.expected.insert(name.to_owned(), Expected::Refs(refs.clone()));
     }
-    site.arm("staging.publishing");
-    let fork = ["repo", "fork", "large", "fork-interrupted"];
-    let client = Process::start(trued().args(["--url", &site.fleet.url]).args(fork));
-    site.hold_at("staging.publishing", |_| true);
-    drop(client);
-    site.survive_power_cut();
+    let fork = |name| ["repo", "fork", "large", name];
+    for (name, point) in [("fork-staged", "staging.publishing"), ("fork-written", "fork.written")] {
+        site.fleet.wait_until_countable();
+        site.arm(point);
+        let client = Process::start(trued().args(["--url", &site.fleet.url]).args(fork(name)));
+        site.hold_at(point, |_| true);
+        drop(client);
+        site.survive_power_cut();
+    }
 
-    repeat_until_it_exists(&site.fleet, "fork-interrupted", &fork);
-    site.expected.insert("fork-interrupted".to_owned(), Expected::Refs(refs));
+    for (name, decision) in [("fork-staged", "abandon"), ("fork-written", "adopt")] {
+        let id = wait_until_reported(&site.fleet, name);
+        site.fleet.run_ok(&["repo", decision, &id, "--yes", "--reason", "a power cut"]);
+        site.expected.insert(name.to_owned(), Expected::Refs(refs.clone()));
+    }
+    assert_none_is_reported(&site.fleet);
+    repeat_until_it_exists(&site.fleet, "fork-staged", &fork("fork-staged"));
     site.assert_nothing_is_lost();
 }
 

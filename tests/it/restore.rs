@@ -2,9 +2,11 @@
 //! preserved until an operator decides. Rolled-back disks never win by majority.
 
 use crate::push::{clone_with_commit, identical_refs, wait_for_identical_refs};
+use crate::records::wait_for_record;
 use crate::router::clone_url;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use trued_testkit::description::wait_for_description;
 use trued_testkit::git::{git, git_client, git_client_ok, git_succeeds, output_text};
 use trued_testkit::process::trued;
 use trued_testkit::source::{references, small};
@@ -24,13 +26,13 @@ fn start_fleet() -> LocalFleet {
     up
 }
 
-fn stop(up: &mut LocalFleet) {
+pub fn stop(up: &mut LocalFleet) {
     up.process().signal("TERM");
     up.process().wait_for_exit(secs(30));
 }
 
 /// Replaces the database files in `to` with those in `from`.
-fn copy_database(from: &Path, to: &Path) {
+pub fn copy_database(from: &Path, to: &Path) {
     for name in DATABASE_FILES {
         let _ = std::fs::remove_file(to.join(name));
         if from.join(name).exists() {
@@ -164,23 +166,19 @@ fn one_command_recovers_an_old_or_lost_database() {
     let work_dir = clone_with_commit(&backup, &clone_url(&up, "pushed"), "topic");
     git_client_ok(&work_dir, &["push", "-q", "origin", "topic"]);
     wait_for_identical_refs(|| up.replicas("pushed"), 3);
-    let wait_for_files = |replicas: &[ReplicaInfo], extension: &str, text: &str| {
-        wait_until("the change reaches the disks", secs(60), || {
-            replicas.iter().try_for_each(|replica| {
-                let found = std::fs::read_to_string(replica.path.with_extension(extension));
-                let found = found.unwrap_or_default();
-                if found.contains(text) { Ok(()) } else { Err(found) }
-            })
-        });
-    };
     up.run_ok(&["repo", "rename", "old-name", "new-name"]);
-    wait_for_files(&up.replicas("new-name"), "json", "new-name");
+    wait_for_record(&up.replicas("new-name"), "new-name");
     let removed = up.replicas("removed");
     up.run_ok(&["repo", "remove", "removed", "--yes", "--reason", "test"]);
-    wait_for_files(&removed, "removal", "true");
+    wait_for_record(&removed, r#""removed_at_version":1"#);
     up.run_ok(&["repo", "create", "created"]);
+    change_policy(&up);
+    wait_for_record(&up.replicas("created"), "created");
     up.run_ok(&["branch-rule", "set", "keep-topic", "--repo", "pushed", "--branch", "topic"]);
-    let assert_rule_holds = |up: &LocalFleet| {
+    let policy = described_policy(&up);
+    assert!(policy["ssh_host_key"].is_string() && policy.to_string().contains("keep-topic"));
+    let assert_policy_holds = |up: &LocalFleet| {
+        assert_eq!(described_policy(up), policy);
         let deletion = git_client(&work_dir, &["push", &clone_url(up, "pushed"), ":topic"]);
         let printed = output_text(&deletion);
         assert!(!deletion.status.success() && printed.contains("keep-topic"), "{printed}");
@@ -206,7 +204,7 @@ fn one_command_recovers_an_old_or_lost_database() {
     }
     up.launch();
     assert_eq!(catalog(&up), expected);
-    assert_rule_holds(&up);
+    assert_policy_holds(&up);
     git_client_ok(&work_dir, &["push", "-q", &clone_url(&up, "pushed"), "topic:late"]);
     wait_for_identical_refs(|| up.replicas("pushed"), 3);
     let expected = catalog(&up);
@@ -217,24 +215,84 @@ fn one_command_recovers_an_old_or_lost_database() {
     start.args(["up", "--listen", "127.0.0.1:0", "--data"]).arg(up.data());
     let refused = output_text(&start.output().expect("run trued"));
     assert!(refused.contains("trued inventory rebuild"), "{refused}");
-    up.run_ok(&["inventory", "rebuild"]);
+    assert_rebuild_without_the_key_needs_approval(&up);
+    let _ = std::fs::remove_file(up.data().join("fileservers/fs-4/policy.json"));
+    let report = up.run_ok(&["inventory", "rebuild"]);
+    assert!(report.contains("WEIGHT 0     fs-4:") && report.contains("tokens"), "{report}");
     up.launch();
     assert_eq!(catalog(&up), expected);
-    assert_rule_holds(&up);
-    assert_rebuild_holds_placement_until_goals_are_applied(&up);
+    assert_policy_holds(&up);
+    assert_rebuild_holds_deletions_until_it_is_approved(&up);
     stop(&mut up);
 
-    // The agents protect the forgotten ID even without an import.
+    // Without a rebuild, the old database accepts no writes until an admin prefers its policy.
     copy_database(&backup, &up.data());
     up.launch();
+    wait_until("the fleet is on hold", secs(60), || {
+        let status = up.json(&["status"]).to_string();
+        if status.contains("GOALS_UNCONFIRMED") { Ok(()) } else { Err(status) }
+    });
+    assert!(!up.run(&["repo", "create", "newest"]).status.success());
+    let root = up.data().join("fileservers/fs-1");
+    wait_for_description(&root, "keep-topic");
+    let apply = ["apply", "--builtin", "--yes", "--reason", "restored"];
+    trued_testkit::goals::run_confirmed(&apply, |arguments| up.run(arguments));
+    wait_for_description(&root, r#""rules":[]"#);
+    // The agents protect the forgotten ID.
     up.run_ok(&["repo", "create", "newest"]);
     assert!(up.json(&["repo", "show", "newest"])["id"].as_i64() > forgotten);
 }
 
-fn assert_rebuild_holds_placement_until_goals_are_applied(up: &LocalFleet) {
+fn change_policy(up: &LocalFleet) {
+    up.run_ok(&["fileserver", "label", "fs-1", "region=eu"]);
+    up.run_ok(&["fileserver", "set", "fs-2", "--weight", "50", "--reason", "test"]);
+    up.run_ok(&["fileserver", "set", "rack-1", "--zone", "west", "--reason", "test"]);
+    up.run_ok(&["exception", "pause", "disks-balance", "--for", "1h", "--reason", "test"]);
+
+    // The saved file of a goal that a command has removed must not bring it back.
+    let before = up.directory.path().join("exported").display().to_string();
+    up.run_ok(&["policy", "export", &before]);
+    let goal = "-- summary: Weights are small.\n--\n\
+                SELECT id AS fileserver_id FROM fileservers WHERE weight > 999\n";
+    std::fs::write(up.data().join("goals/weights-are-small.sql"), goal).expect("written");
+    wait_for_description(&up.data().join("fileservers/fs-1"), "weights-are-small");
+    let apply = ["apply", &before, "--yes", "--reason", "test"];
+    trued_testkit::goals::run_confirmed(&apply, |arguments| up.run(arguments));
+}
+
+/// Returns the policy as the running fleet's database has it.
+fn described_policy(up: &LocalFleet) -> serde_json::Value {
+    // This waits for saved files to be applied.
+    up.run_ok(&["goal", "evaluate", "disks-balance"]);
+    // A change of the rules is on the fileservers when it is acknowledged.
+    up.run_ok(&["branch-rule", "set", "probe", "--branch", "probe"]);
+    let text = std::fs::read_to_string(up.data().join("fileservers/fs-1/policy.json")).unwrap();
+    up.run_ok(&["branch-rule", "remove", "probe", "--reason", "test"]);
+    assert!(text.contains("probe"), "{text}");
+    let mut policy = serde_json::from_str::<serde_json::Value>(&text).unwrap()["policy"].take();
+    policy["branch_rules"]["version"].take();
+    // Intents are lost, so this one is no longer retired after a rebuild.
+    policy["fileservers"]["fs-4"].take();
+    policy["exceptions"][0]["id"].take();
+    policy
+}
+
+fn assert_rebuild_without_the_key_needs_approval(up: &LocalFleet) {
+    let key = up.data().join("recovery.key");
+    let elsewhere = up.directory.path().join("moved.key");
+    std::fs::rename(&key, &elsewhere).expect("moved");
+    let held = up.run(&["inventory", "rebuild"]);
+    let printed = output_text(&held);
+    assert!(held.status.code() == Some(3) && printed.contains("cannot trust"), "{printed}");
+    let approved = up.run(&["inventory", "rebuild", "--dry-run", "--allow-unauthenticated"]);
+    let printed = output_text(&approved);
+    assert!(approved.status.success() && printed.contains("the SSH host key"), "{printed}");
+    std::fs::rename(&elsewhere, &key).expect("moved");
+}
+
+fn assert_rebuild_holds_deletions_until_it_is_approved(up: &LocalFleet) {
     let codes = || up.json(&["status"])["health"]["codes"].to_string();
     assert!(codes().contains("GOALS_UNCONFIRMED"), "{}", codes());
-    // An operator's revision would end the hold.
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         let url = format!("sqlite:{}", up.data().join("trued.db").display());
         let db = trued_db::Database::open(&url).await.unwrap();
@@ -247,15 +305,14 @@ fn assert_rebuild_holds_placement_until_goals_are_applied(up: &LocalFleet) {
         up.json(&["goal", "evaluate", "replicas-not-excess"]);
         let breakers = up.json(&["status"])["breakers"].clone();
         let mut all = breakers.as_array().into_iter().flatten();
-        let is_held = all.any(|breaker| breaker["name"] == "rebuilt" && breaker["held"] != 0);
+        let is_held = all.any(|breaker| breaker["name"] == "recovered" && breaker["held"] != 0);
         if is_held { Ok(()) } else { Err(breakers.to_string()) }
     });
     assert_eq!(up.replicas("pushed").len(), 3);
     // The rest of the test needs all three replicas.
     up.run_ok(&["repo", "set", "pushed", "--replicas", "3"]);
 
-    let apply = ["apply", "--builtin", "--yes", "--reason", "rebuilt"];
-    trued_testkit::goals::run_confirmed(&apply, |arguments| up.run(arguments));
+    up.run_ok(&["goal", "approve", "--breaker", "recovered", "--reason", "reviewed"]);
     wait_until("the hold ends", secs(60), || {
         let codes = codes();
         if codes.contains("GOALS_UNCONFIRMED") { Err(codes) } else { Ok(()) }

@@ -4,9 +4,11 @@ use crate::push::wait_for_identical_refs;
 use crate::router::{clone_url, on_engines};
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
+use trued_testkit::engine::TestDatabase;
+use trued_testkit::fleet::TestFleet;
 use trued_testkit::git::{git, git_client_ok, git_succeeds};
 use trued_testkit::source::small;
-use trued_testkit::up::LocalFleet;
+use trued_testkit::up::{LocalFleet, QUIET_SCHEDULE};
 use trued_testkit::{secs, wait_until};
 
 /// Creates the repository `site`. Returns a local repository with three commits, and the URL.
@@ -93,7 +95,7 @@ fn a_mirror_push_is_undone_after_a_repack_and_the_replacement_of_every_replica()
     up.run_ok(&["repo", "undo", "site", "--yes"]);
     assert_eq!(identical_refs(&up), after, "an undo can be undone");
 
-    // These replicas now resemble ones that missed both the creation and the deletion.
+    // Each replica expires its unreachable objects at its own time.
     drop_unreachable(&new[0].path);
     drop_unreachable(&new[1].path);
     up.run_ok(&["repo", "undo", "site", "--yes"]);
@@ -110,6 +112,55 @@ fn a_mirror_push_is_undone_after_a_repack_and_the_replacement_of_every_replica()
     let error = refused_undo(&up, &["--dry-run"]);
     assert!(error.contains("expired") && error.contains("refs/heads/topic/7"), "{error}");
     assert_eq!(log(&up, &["--ref", "topic/7"])["pushes"].as_array().unwrap().len(), 6);
+}
+
+#[test]
+fn a_replica_that_missed_a_branch_gets_what_undo_needs_and_nothing_purged() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path();
+    let settings = format!("[goals]\nschedule = \"{QUIET_SCHEDULE}\"\n");
+    let mut fleet = TestFleet::start(path, &TestDatabase::sqlite(path).url, 3, &settings);
+    fleet.schedule_goals(&["replicas-match", "replicas-scrubbed", "inventory-matches"], 5);
+    // The other replicas keep the purged commit, so that the resync could fetch it.
+    fleet.run_ok(&[
+        "exception",
+        "pause",
+        "unreachable-purged",
+        "--for",
+        "1h",
+        "--reason",
+        "a test",
+    ]);
+    let created = fleet.json(&["token", "create", "ann", "--kind", "git", "--write", "*"]);
+    let token = created["token"].as_str().unwrap();
+    let url = format!("http://ann:{token}@{}/site.git", fleet.add_router("router", &[]).git);
+    let source = small(path, "site", 2);
+    fleet.run_ok(&["repo", "import", source.to_str().unwrap()]);
+    let replicas = fleet.replicas("site");
+    let absent = replicas[0].fileserver_number();
+    let push_and_delete = |branch: &str| {
+        add_branch(&source, branch);
+        git_client_ok(&source, &["push", "-q", &url, branch]);
+        git_client_ok(&source, &["push", "-qd", &url, branch]);
+        git(&source, &["rev-parse", branch])
+    };
+
+    fleet.agents[absent - 1].kill();
+    let secret = push_and_delete("secret");
+    fleet.run_ok(&["repo", "purge-unreachable", "site", "--yes", "--reason", "a leak"]);
+    let topic = push_and_delete("topic");
+    fleet.restart_agent(absent);
+    fleet.start_worker();
+    wait_for_identical_refs(|| fleet.replicas("site"), 3);
+    assert!(!git_succeeds(&replicas[0].path, &["cat-file", "-e", &secret]));
+
+    for replica in &replicas[1..] {
+        std::fs::remove_dir_all(&replica.path).unwrap();
+    }
+    fleet.run_ok(&["repo", "scrub", "site"]);
+    wait_for_identical_refs(|| fleet.replicas("site"), 3);
+    fleet.run_ok(&["repo", "undo", "site", "--yes"]);
+    assert!(wait_for_identical_refs(|| fleet.replicas("site"), 3).contains(&topic));
 }
 
 #[test]

@@ -26,7 +26,7 @@ fn add_future_migration(database: &Path) {
     execute_sql(database, sql);
 }
 
-fn execute_sql(database: &Path, sql: &str) {
+pub fn execute_sql(database: &Path, sql: &str) {
     let status = std::process::Command::new("python3")
         .args([
             "-c",

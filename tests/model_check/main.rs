@@ -15,6 +15,7 @@ mod group_commit;
 mod invariants;
 mod kept_checksum;
 mod notation;
+mod restore;
 mod route_leases;
 mod state;
 

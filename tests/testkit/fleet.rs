@@ -77,6 +77,7 @@ impl TestFleet {
             router_addresses: Vec::new(),
         };
         fleet.on_database(&["migrate"]);
+        crate::write_recovery_key(directory);
         let credentials = fleet.on_database(&["component", "add", "controller", "ctl-1"]);
         std::fs::write(directory.join("ctl-1.json"), credentials).expect("written");
         let credentials = fleet.on_database(&["component", "add", "worker", "wrk-1"]);
@@ -292,9 +293,10 @@ impl TestFleet {
         self.directory.join("points")
     }
 
-    /// Returns the agent, worker or router that a failpoint has suspended.
+    /// Returns the process that a failpoint has suspended.
     pub fn stopped_process(&self) -> Option<&Process> {
-        self.agents.iter().chain(&self.workers).chain(&self.routers).find(|one| one.is_stopped())
+        let others = self.agents.iter().chain(&self.workers).chain(&self.routers);
+        others.chain(&self.controller).find(|one| one.is_stopped())
     }
 
     /// Restarts agents that have exited, and starts a worker if none is running.
@@ -382,7 +384,9 @@ impl TestFleet {
 
     /// Runs a command against the API.
     pub fn run(&self, arguments: &[&str]) -> Output {
-        trued().args(["--url", &self.url]).args(arguments).output().expect("run trued")
+        let mut command = trued();
+        command.env("TRUED_RECOVERY__KEY_FILE", self.directory.join("recovery.key"));
+        command.args(["--url", &self.url]).args(arguments).output().expect("run trued")
     }
 
     /// Returns a command's stdout regardless of its exit code.

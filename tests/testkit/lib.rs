@@ -9,6 +9,7 @@
 pub mod agent;
 pub mod browser;
 pub mod corruption;
+pub mod description;
 pub mod engine;
 pub mod fault_proxy;
 pub mod fleet;
@@ -41,6 +42,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 pub use trued_db::testing::skip;
+use trued_runtime::recovery_key::RecoveryKeys;
 pub use wait::{holds_within, wait_for, wait_until, wait_until_async, wait_until_with_diagnostics};
 
 /// Whether this is a run of `script/test --full`.
@@ -66,6 +68,16 @@ pub fn is_long() -> bool {
 /// is otherwise idle, so the exact limit applies.
 pub fn scaled_timeout(timeout: Duration) -> Duration {
     if is_long() { timeout } else { timeout * 3 }
+}
+
+/// The recovery key of every test fleet that does not create its own.
+pub fn recovery_keys() -> RecoveryKeys {
+    RecoveryKeys::from_secret([1; 32])
+}
+
+/// Provides [`recovery_keys`] to the components whose credentials files are in `directory`.
+pub fn write_recovery_key(directory: &Path) {
+    std::fs::write(directory.join("recovery.key"), recovery_keys().to_file()).expect("write key");
 }
 
 /// Shorthand for `Duration::from_secs`.

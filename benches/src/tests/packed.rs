@@ -76,7 +76,8 @@ async fn push(
     };
     let closing =
         PushHandle { repository, id: open.id, epoch: open.epoch, base_version: open.base_version };
-    let stats = PackStats { packs: 3, loose: 0, indexed: true, unpacked_bytes, base: None };
+    let stats =
+        PackStats { packs: 3, loose: 0, indexed: true, unpacked_bytes, old_packs: 0, base: None };
     let pack_stats = ready.iter().map(|id| (*id, stats)).collect();
     let sizes = pushes::ReplicaSizes { largest: ByteSize::mib(100), pack_stats };
     pushes::commit(db, closing, &new, &ready, sizes).await?;

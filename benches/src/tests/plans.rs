@@ -45,6 +45,7 @@ const FULL_SCAN_ALLOWLIST: &[(&str, &str)] = &[
     ("candidates::populations", "the background scan counts everything once per pass"),
     ("candidates::upper_bound", "finds the end of a batch by reading a fixed number of IDs"),
     ("repositories::sample", "reads a fixed number of the first IDs, in order"),
+    ("outbox::to_resign", "reads a fixed number of IDs from a given one, in order"),
     ("restrictions::page", "reads a fixed number of IDs from a given one, in order"),
     ("simulation::repositories_from", "reads a fixed number of IDs from a given one, in order"),
 ];

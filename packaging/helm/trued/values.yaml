@@ -15,6 +15,10 @@ database:
   # the URL can name a CA: sslrootcert=/run/trued/database/ca.crt
   secret: ""
 
+# A Secret with the key `recovery.key`, such as that of a fleet to recover. If empty, the first
+# controller creates a key; see docs/how-to/manage-the-recovery-key.md.
+recoveryKeySecret: ""
+
 # trued.toml of the controllers, workers and routers; see docs/reference/configuration.md. The chart
 # sets the database and the listen addresses.
 config: ""

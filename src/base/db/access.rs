@@ -7,6 +7,7 @@ pub mod components;
 pub mod credentials;
 pub mod dashboards_role;
 pub mod goals_role;
+pub mod recovery_key;
 pub mod secrets;
 pub mod sessions;
 pub mod ssh_keys;

@@ -3,22 +3,20 @@
 use std::collections::BTreeSet;
 
 use sqlx::types::Json;
-use std::time::Duration;
+use trued_model::ByteSize;
 use trued_model::checksum::Checksum;
-use trued_model::circuit_breaker::{BreakerObservation, REBUILT, REBUILT_CAUSE};
 use trued_model::fleet::{ObjectFormat, ReplicaState, quorum};
 use trued_model::id::{FileserverId, RepositoryId};
-use trued_model::{ByteSize, Timestamp};
+use trued_model::recovery_hold::RecoveryHold;
 
 use crate::engine::transaction::{Transactional, Tx, retry_conflicts};
 use crate::engine::values::{Ids, Strings};
-use crate::policy::branch_rules;
-use crate::reconcile::circuit_breakers;
+use crate::reconcile::recovery_hold;
 use crate::{Database, Result};
 
 mod roll_forward;
 
-pub use roll_forward::{RollForward, live_between, revived_since, roll_forward};
+pub use roll_forward::{RollForward, live_between, roll_forward};
 
 /// A repository reconstructed from its replicas.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -65,6 +63,8 @@ pub struct RestoreOutcome {
 
 /// Inserts rows for repositories that have none, in one transaction with a fixed number of
 /// statements. With `dry_run`, rolls back and returns what would be created.
+///
+/// The repositories only serve reads until their records are recovered.
 pub async fn restore(
     db: &dyn Transactional,
     batch: &[RestoredRepository],
@@ -106,11 +106,6 @@ pub async fn restore(
     insert_repositories(&mut tx, &repositories).await?;
     insert_replicas(&mut tx, &replicas).await?;
     clear_untracked_flags(&mut tx, &replicas).await?;
-    // Disks record no labels, and that must not take a repository out of a branch rule.
-    if let (Some(first), Some(last)) = (outcome.created.iter().min(), outcome.created.iter().max())
-    {
-        branch_rules::assume_labels(&mut tx, *first..=*last).await?;
-    }
     if !dry_run {
         tx.commit().await?;
     }
@@ -237,13 +232,13 @@ async fn insert_repositories(tx: &mut Tx, rows: &[RepositoryRow]) -> Result<()> 
         INSERT INTO repositories
                (id, name, object_format, bytes, replication_factor, voter_count, version,
                 checksum, checksum_key, push_epoch, repair_epoch, removed_name, removed_at,
-                created_at, last_used_at, lfs_verified_at)
+                created_at, last_used_at, lfs_verified_at, record_version)
         SELECT n.id, n.name, n.object_format, n.bytes, n.replication_factor,
                n.replication_factor, n.version,
                {sqlite: unhex(n.checksum)} {postgres: decode(n.checksum, 'hex')},
                n.checksum_key, n.push_epoch, n.repair_epoch, n.removed_name,
                CASE WHEN n.removed_name IS NOT NULL THEN now END,
-               now, now, 0
+               now, now, 0, 0
           FROM {ROWS $1 AS n (id BIGINT,
                               name TEXT,
                               object_format TEXT,
@@ -326,28 +321,19 @@ pub async fn mark_rebuilt_if_empty(db: &Database) -> Result<()> {
 
 async fn try_mark_rebuilt(db: &Database) -> Result<()> {
     let mut tx = Tx::begin(db).await?;
-    let marked: Option<Timestamp> = tx
+    let is_empty: bool = tx
         .query(
-            r"/* rebuild::mark_rebuilt */
-              UPDATE fleet_settings
-                 SET rebuilt_at = (SELECT now FROM clock)
-               WHERE id = 1
-                 AND rebuilt_at IS NULL
-                 AND ((SELECT min(id) FROM repositories) IS NULL
+            r"/* rebuild::is_empty */
+              SELECT ((SELECT min(id) FROM repositories) IS NULL
                       OR (SELECT min(id) FROM fileservers) IS NULL)
                  AND NOT EXISTS (SELECT 1
                                    FROM revision_files
-                                  WHERE origin = 'operator' AND path <> 'policy.toml')
-              RETURNING rebuilt_at",
+                                  WHERE origin = 'operator' AND path <> 'policy.toml')",
         )
-        .optional_scalar()
+        .scalar()
         .await?;
-    // Dispatch would trip the breaker too, but health must not depend on a dispatch round.
-    if let Some(at) = marked {
-        let cause = Some(REBUILT_CAUSE.to_owned());
-        let observation =
-            BreakerObservation { cause, at, reset_count: 1, reset_delay: Duration::ZERO };
-        circuit_breakers::apply_observation(&mut tx, REBUILT, &observation).await?;
+    if is_empty {
+        recovery_hold::set(&mut tx, RecoveryHold::Policy).await?;
     }
     tx.commit().await
 }

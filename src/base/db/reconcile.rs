@@ -12,5 +12,6 @@ pub mod goals;
 pub mod history;
 pub mod leases;
 pub mod programs;
+pub mod recovery_hold;
 pub mod repository_state;
 pub mod revisions;

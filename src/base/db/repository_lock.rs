@@ -9,14 +9,16 @@ use trued_model::id::RepositoryId;
 /// Reads a row, with or without its lock.
 pub(crate) const BY_ID: &str = r"/* repositories::by_id */
     SELECT id, name, object_format, bytes, replication_factor, voter_count, version,
-           checksum, checksum_key, push_epoch, repair_epoch, write_lock_until, removed_at
+           checksum, checksum_key, push_epoch, repair_epoch, write_lock_until, removed_at,
+           record_version
       FROM repositories
      WHERE id = $1";
 
 /// Reads several rows, with or without their locks.
 pub(crate) const BY_IDS: &str = r"/* repositories::by_ids */
     SELECT id, name, object_format, bytes, replication_factor, voter_count, version,
-           checksum, checksum_key, push_epoch, repair_epoch, write_lock_until, removed_at
+           checksum, checksum_key, push_epoch, repair_epoch, write_lock_until, removed_at,
+           record_version
       FROM repositories
      WHERE id {IN $1}";
 

@@ -287,7 +287,8 @@ impl SimulationDatabase {
         let query = self.database.write(
             r"/* simulation::confirm_goals, simulation */
               UPDATE fleet_settings
-                 SET rebuilt_at = NULL",
+                 SET recovery_hold = NULL
+               WHERE recovery_hold = 'policy'",
         );
         run(query).await
     }

@@ -14,7 +14,7 @@ pub mod owners;
 pub mod prunes;
 pub mod purges;
 pub mod quarantine;
-pub mod removal_markers;
+pub mod records;
 pub mod removals;
 pub mod removed_replicas;
 pub mod replicas;

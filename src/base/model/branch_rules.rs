@@ -1,12 +1,10 @@
 //! Branch rules: which clients may create, rewrite and delete which refs of which repositories.
 
-use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
 use crate::humanize::truncate;
-use crate::id::RepositoryId;
 use crate::labels::{LabelError, Labels};
 use crate::permissions::matches_glob;
 use crate::refname::is_valid_ref;
@@ -40,8 +38,6 @@ pub struct BranchRule {
     pub allow_deletion: bool,
     /// Patterns of the users who may change the refs. `None` admits every writer.
     pub users: Option<Vec<String>>,
-    /// Repositories whose labels were lost with the database. They count as having `labels`.
-    pub unlabelled: Option<RangeInclusive<RepositoryId>>,
 }
 
 /// Why a rule or a set of rules is invalid.
@@ -84,19 +80,10 @@ impl BranchRule {
     }
 
     /// Returns whether the rule selects a repository.
-    pub fn applies_to(&self, id: RepositoryId, name: &str, labels: &Labels) -> bool {
+    pub fn applies_to(&self, name: &str, labels: &Labels) -> bool {
         let has_labels = self.labels.0.iter().all(|(key, value)| labels.0.get(key) == Some(value));
-        (has_labels || self.unlabelled.as_ref().is_some_and(|ids| ids.contains(&id)))
+        has_labels
             && (self.repositories.is_empty() || matches_any(&self.repositories, name.as_bytes()))
-    }
-
-    /// Extends [`Self::unlabelled`] to include `ids`, if the rule selects by label.
-    pub fn assume_labels(&mut self, ids: &RangeInclusive<RepositoryId>) {
-        if self.labels.is_empty() || ids.is_empty() {
-            return;
-        }
-        let old = self.unlabelled.as_ref().unwrap_or(ids);
-        self.unlabelled = Some(*old.start().min(ids.start())..=*old.end().max(ids.end()));
     }
 
     fn protects(&self, name: &[u8]) -> bool {
@@ -172,7 +159,7 @@ fn is_move(command: &RefCommand) -> bool {
 }
 
 /// All rules of a fleet.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BranchRules {
     /// Grows with every change, also across a loss of the database. 0 if no rule was ever set.
     pub version: i64,
@@ -182,8 +169,8 @@ pub struct BranchRules {
 
 impl BranchRules {
     /// Returns the rules that apply to a repository.
-    pub fn select(&self, id: RepositoryId, name: &str, labels: &Labels) -> RepositoryRules {
-        let selected = self.rules.iter().filter(|rule| rule.applies_to(id, name, labels));
+    pub fn select(&self, name: &str, labels: &Labels) -> RepositoryRules {
+        let selected = self.rules.iter().filter(|rule| rule.applies_to(name, labels));
         RepositoryRules { rules: selected.cloned().collect() }
     }
 
@@ -215,22 +202,26 @@ impl BranchRules {
         Ok(Self { version, rules: serde_json::from_str(json)? })
     }
 
-    /// Prepares rules from an agent to replace those of a database that is `behind`. That database
-    /// may lack the labels of any repository up to `highest` for a rule that it does not know.
-    pub fn adopted_by(mut self, behind: &Self, highest: RepositoryId) -> Self {
-        let before = self.rules.clone();
-        for rule in &mut self.rules {
-            let known =
-                behind.rules.iter().find(|old| old.name == rule.name && old.labels == rule.labels);
-            let lost = known.map_or(Some(RepositoryId(0)..=highest), |old| old.unlabelled.clone());
-            if let Some(ids) = lost {
-                rule.assume_labels(&ids);
-            }
+    /// Parses `branch-rules.json`, which older storage roots have in place of a fleet description.
+    /// Returns `None` if the text is something else, or damaged.
+    pub fn from_root_file(text: &str) -> Option<Self> {
+        #[derive(Deserialize)]
+        struct RootFile {
+            version: i64,
+            rules: String,
+            digest: String,
         }
-        if self.rules != before {
-            self.version = self.version.saturating_add(1);
+        let RootFile { version, rules, digest } = serde_json::from_str(text).ok()?;
+        let mut hasher = blake3::Hasher::new();
+        hasher.update(&version.to_be_bytes()).update(rules.as_bytes());
+        if hasher.finalize().to_hex().as_str() != digest {
+            return None;
         }
-        self
+        let mut rules: serde_json::Value = serde_json::from_str(&rules).ok()?;
+        for rule in rules.as_array_mut()? {
+            rule.as_object_mut()?.remove("unlabelled");
+        }
+        Some(Self { version, rules: serde_json::from_value(rules).ok()? })
     }
 }
 

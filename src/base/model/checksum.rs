@@ -69,9 +69,18 @@ pub struct ChecksumBuilder {
 impl ChecksumBuilder {
     /// Starts a checksum with the object format line.
     pub fn new(key: &ChecksumKey, format: ObjectFormat) -> Self {
-        let mut builder = Self { key: key.clone(), sum: [0; 4] };
+        let mut builder = Self::difference(key);
         builder.sum = builder.digest(&[b"objectformat ", format.as_str().as_bytes()]);
         builder
+    }
+
+    /// Starts a set of changes, which [`Self::apply`] makes to a checksum without hashing again.
+    pub fn difference(key: &ChecksumKey) -> Self {
+        Self { key: key.clone(), sum: [0; 4] }
+    }
+
+    pub fn apply(&mut self, difference: &Self) {
+        self.sum = wrapping_add(self.sum, difference.sum);
     }
 
     /// Resumes from an existing checksum. Returns `None` if it uses a different key.

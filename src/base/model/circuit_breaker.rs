@@ -17,8 +17,8 @@ pub const OFFLINE: &str = "offline";
 /// Breaker of a database that was rebuilt from the disks and may have lost the operator's goals. It
 /// cannot be approved; applying goals resets it.
 pub const REBUILT: &str = "rebuilt";
-/// The reason of the breaker [`REBUILT`].
-pub const REBUILT_CAUSE: &str = "the database was rebuilt, and no goals have been applied since";
+/// Breaker that blocks deletions under a recovered policy, until an admin approves it.
+pub const RECOVERED: &str = "recovered";
 
 /// Consecutive evaluations without the cause after which a goal's breaker resets.
 pub const RESET_AFTER_EVALUATIONS: i64 = 3;
@@ -109,8 +109,8 @@ pub fn max_past_grace(fileservers: i64) -> i64 {
 /// Stored state of a circuit breaker.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CircuitBreaker {
-    /// One of `start`, `partitioned`, `offline`, `rebuilt`, `rack:<name>`, `goal:<name>` or
-    /// `removals:<goal>`.
+    /// One of `start`, `partitioned`, `offline`, `rebuilt`, `recovered`, `rack:<name>`,
+    /// `goal:<name>` or `removals:<goal>`.
     pub name: String,
     /// When the cause was first observed.
     pub since: Timestamp,

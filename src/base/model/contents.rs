@@ -15,8 +15,7 @@ pub struct EpochsResponse {
     pub push: i64,
 }
 
-/// The latest removal or undelete of a repository. Stored next to each replica so that it survives
-/// database loss.
+/// The latest removal or undelete of a repository, as earlier releases stored it next to a replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RemovalMarker {
     /// False after an undelete.
@@ -41,7 +40,9 @@ pub struct StoredReplica {
     pub bytes: ByteSize,
     /// The highest epochs seen for the repository.
     pub epochs: EpochsResponse,
-    /// The removal marker, if the repository was ever removed.
+    /// The text of the repository's signed record, or `None` if it is missing or unreadable.
+    pub record: Option<String>,
+    /// Counts only if no replica has a record.
     pub removal: Option<RemovalMarker>,
 }
 

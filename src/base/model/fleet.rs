@@ -252,6 +252,8 @@ pub struct Repository {
     pub repair_epoch: i64,
     /// Pushes are rejected until this time.
     pub write_lock_until: Option<Timestamp>,
+    /// Version of its [record](crate::record), or 0 if a rebuild found none.
+    pub record_version: i64,
     /// When the repository was removed.
     pub removed_at: Option<Timestamp>,
 }
@@ -270,6 +272,7 @@ impl<R: EngineRow> FromRow<'_, R> for Repository {
             push_epoch: row.read("push_epoch")?,
             repair_epoch: row.read("repair_epoch")?,
             write_lock_until: row.read("write_lock_until")?,
+            record_version: row.read("record_version")?,
             removed_at: row.read("removed_at")?,
         })
     }

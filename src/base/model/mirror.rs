@@ -66,6 +66,14 @@ impl std::fmt::Debug for MirrorCredentials {
     }
 }
 
+/// What is sealed for a mirror. With the URL inside, an edited copy of the mirror's settings cannot
+/// direct the credentials to another server.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct MirrorSecret {
+    pub url: String,
+    pub credentials: MirrorCredentials,
+}
+
 /// Returns whether `pattern` is a full ref name with at most one `*`.
 pub fn is_valid_pattern(pattern: &str) -> bool {
     refname::is_valid_ref(pattern.replacen('*', "x", 1).as_bytes())

@@ -12,6 +12,8 @@ keyword_enum!(
         Resync = "resync",
         /// Create an additional replica.
         Replicate = "replicate",
+        /// Build a valid replica from damaged ones and from the backup.
+        Restore = "restore",
         /// Create an additional replica, then mark the finding's replica as leaving.
         Move = "move",
         /// Move a replica of a removed repository off its fileserver.
@@ -85,6 +87,19 @@ impl Step {
                 impact: Impact::KeepsData,
                 placement: Some(PlacementEffect {
                     shift: Some(ShiftKind::Add),
+                    transfers_data: true,
+                    chooses_fileservers: true,
+                    strict_rule_check: StrictRuleCheck::IfAny,
+                }),
+            },
+            Self::Restore => StepProperties {
+                subject: Some(SubjectKind::Repository),
+                outlives_repository: false,
+                purpose: Purpose::Availability,
+                scheduling: Scheduling::Uninterrupted,
+                impact: Impact::KeepsData,
+                placement: Some(PlacementEffect {
+                    shift: None,
                     transfers_data: true,
                     chooses_fileservers: true,
                     strict_rule_check: StrictRuleCheck::IfAny,
@@ -327,6 +342,15 @@ impl Step {
         }
     }
 
+    /// Whether a policy or labels that are still unknown could forbid this step. The others only
+    /// check or mend a replica where it already is.
+    pub const fn depends_on_policy(self) -> bool {
+        !matches!(
+            self,
+            Self::Resync | Self::Verify | Self::Scrub | Self::RecoverPush | Self::Notify
+        )
+    }
+
     pub const fn changes_placement(self) -> bool {
         self.properties().placement.is_some()
     }
@@ -485,7 +509,7 @@ mod tests {
     #[test]
     fn lists_of_steps_in_sql_are_complete() {
         assert_eq!(names(Step::creates_replica), ["replicate", "move"]);
-        assert_eq!(names(Step::places_copy), ["replicate", "move", "move-removed"]);
+        assert_eq!(names(Step::places_copy), ["replicate", "restore", "move", "move-removed"]);
         assert_eq!(
             names(|step| step.shift().is_some() || step.sets_factor()),
             ["replicate", "move", "remove", "set-replication"]

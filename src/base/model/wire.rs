@@ -18,13 +18,13 @@
 pub mod batch;
 pub mod calls;
 pub mod content;
+mod description;
 pub mod push;
 pub mod query;
 pub mod read;
 pub mod route;
 pub mod scope;
 
-mod branch_rules;
 mod copy;
 mod error;
 mod fork;
@@ -36,11 +36,11 @@ mod removal;
 mod status;
 mod trust;
 
-pub use branch_rules::BranchRulesCopy;
 pub use copy::{
     CopyResponse, Manifest, ManifestBase, ManifestFile, ReplicaIdentity, ReplicateRequest,
     ResyncRequest, SalvageRequest,
 };
+pub use description::{DescriptionUpdate, description_digest};
 pub use error::{RpcError, RpcErrorCode};
 pub use fork::{ForkRequest, ForkResponse};
 pub use import::{ImportRequest, ImportResponse, PackResponse};

@@ -14,6 +14,7 @@ pub mod networks;
 pub mod origin;
 pub mod periodic;
 pub mod random;
+pub mod recovery_key;
 pub mod shutdown;
 pub mod subprocess;
 pub mod telemetry;

@@ -4,10 +4,12 @@
 //! never modify a disk. They are safe to run on a live fleet, but concurrent changes can make the
 //! comparison out of date.
 
-pub mod branch_rules;
+mod backups;
+pub mod description;
 pub mod rebuild;
 mod rebuilder;
 mod reconcile;
+mod records;
 pub mod report;
 mod roll_forward;
 pub mod verify;

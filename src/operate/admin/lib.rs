@@ -27,6 +27,7 @@ pub mod lookup;
 pub mod monitoring;
 pub mod names;
 pub mod pagination;
+pub mod policy_recovery;
 pub mod reconciliation;
 pub mod state;
 pub mod storage;

@@ -20,6 +20,7 @@ use trued_notify::{ReconcileTrigger, SendBuffer, TransportStatus};
 use trued_object_store::lfs::LfsStore;
 use trued_replication::creation::RepositoryCreator;
 use trued_revisions::{ActiveDefinitions, Definitions};
+use trued_runtime::recovery_key::RecoveryKeys;
 
 /// Predicts what controllers and workers would do.
 ///
@@ -87,6 +88,7 @@ pub struct Admin {
     pub component_id: String,
     /// The fleet's checksum key, included in agent credentials.
     pub checksum_key: ChecksumKey,
+    pub recovery_keys: RecoveryKeys,
     /// Base URL of the routers for clone URLs; empty if not configured.
     pub clone_base: String,
     /// Base URL of the routers' SSH servers; empty if not configured.

@@ -1,13 +1,15 @@
 //! What admin operations need from the replicas themselves.
 
 use futures::future::BoxFuture;
+use std::ops::RangeInclusive;
+use trued_db::storage::repositories::forking::ForkOutcome;
 use trued_model::fleet::{Fileserver, Repository};
 use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::labels::Labels;
 use trued_model::push::{RefListing, RefUpdateError, UndoError, UndoOrder, UndoPlan};
 use trued_model::wire::content::{Answer, ContentQuery};
 use trued_model::wire::push::{RefCommand, RefName};
-use trued_replication::creation::fork::ForkError;
+use trued_replication::creation::fork::{ForkAdoption, ForkError};
 use trued_runtime::body::ByteStream;
 
 /// What became of one command of [`Storage::update_refs`].
@@ -92,6 +94,12 @@ pub trait Storage: Send + Sync {
     /// Creates and audits a fork. It continues if the future is dropped.
     fn fork(&self, order: ForkOrder) -> BoxFuture<'_, Result<Repository, ForkError>>;
 
+    /// Finishes an interrupted fork.
+    fn adopt_fork<'a>(
+        &'a self,
+        adoption: ForkAdoption<'a>,
+    ) -> BoxFuture<'a, Result<ForkOutcome, ForkError>>;
+
     /// Reverts pushes.
     fn undo(
         &self,
@@ -99,13 +107,10 @@ pub trait Storage: Send + Sync {
         order: UndoOrder,
     ) -> BoxFuture<'_, Result<UndoPlan, UndoError>>;
 
-    /// Records a removal or undelete on the fileservers. The controller retries failures.
-    fn deliver_removal_markers(&self, id: RepositoryId) -> BoxFuture<'_, ()>;
+    /// Copies the changed records among `ids` to their replicas. The controller retries failures.
+    fn deliver_records(&self, ids: RangeInclusive<RepositoryId>) -> BoxFuture<'_, ()>;
 
-    /// Copies the branch rules to the fileservers, and returns how many have stored them. The
+    /// Copies the fleet description to the fileservers, and returns how many have stored it. The
     /// controller retries failures.
-    fn deliver_branch_rules(&self) -> BoxFuture<'_, trued_db::Result<usize>>;
-
-    /// Returns the highest version of the branch rules on the fileservers that respond.
-    fn newest_branch_rules_version(&self) -> BoxFuture<'_, trued_db::Result<i64>>;
+    fn deliver_description(&self) -> BoxFuture<'_, trued_db::Result<usize>>;
 }

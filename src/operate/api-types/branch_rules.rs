@@ -3,7 +3,6 @@
 use crate::ChangeResponse;
 use crate::operation::operations;
 use serde::{Deserialize, Serialize};
-use trued_model::id::RepositoryId;
 use trued_model::labels::Labels;
 use utoipa::ToSchema;
 
@@ -61,16 +60,6 @@ pub struct BranchRuleList {
 pub struct BranchRuleDetails {
     pub name: String,
     pub definition: BranchRuleDefinition,
-    /// Repositories whose labels were lost with the database. They count as having the rule's
-    /// labels until the rule is set again.
-    pub unlabelled: Option<RepositoryIdRange>,
-}
-
-/// An inclusive range of repository IDs.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct RepositoryIdRange {
-    pub first: RepositoryId,
-    pub last: RepositoryId,
 }
 
 /// What a branch rule protects, and how. In patterns, `*` matches within one path component and

@@ -116,6 +116,15 @@ pub struct RotateKeyRequest {
     pub dry_run: bool,
 }
 
+/// The response to `POST /join`. Not `Debug`, because it contains secrets.
+#[derive(Serialize, Deserialize)]
+pub struct JoinResponse {
+    #[serde(flatten)]
+    pub membership: FleetMembership,
+    /// The text of the recovery key file. Returned only for controllers and workers.
+    pub recovery_keys: Option<String>,
+}
+
 /// Everything a new component needs to start, except its private key.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub struct FleetMembership {

@@ -38,6 +38,8 @@ trued_model::keyword_enum!(
         ComponentDown = "COMPONENT_DOWN",
         LfsStoreDown = "LFS_STORE_DOWN",
         BackupStoreDown = "BACKUP_STORE_DOWN",
+        BackupStoreReplaced = "BACKUP_STORE_REPLACED",
+        RecoveryKeyMissing = "RECOVERY_KEY_MISSING",
         RequestsFailing = "REQUESTS_FAILING",
         Saturated = "SATURATED",
         UnknownRepository = "UNKNOWN_REPOSITORY",
@@ -94,6 +96,8 @@ impl HealthCode {
             | Self::ComponentDown
             | Self::LfsStoreDown
             | Self::BackupStoreDown
+            | Self::BackupStoreReplaced
+            | Self::RecoveryKeyMissing
             | Self::RequestsFailing
             | Self::Saturated
             | Self::UnknownRepository

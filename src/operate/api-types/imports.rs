@@ -1,11 +1,12 @@
 //! API types for importing and populating repositories.
 
 use crate::operation::operations;
-use crate::{ChangeResponse, RepositoryDetails};
+use crate::{ChangeResponse, PageQuery, RepositoryDetails};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use trued_model::ByteSize;
 use trued_model::fleet::ObjectFormat;
+use trued_model::id::RepositoryId;
+use trued_model::{ByteSize, Timestamp};
 use utoipa::ToSchema;
 
 operations! {
@@ -23,12 +24,33 @@ operations! {
         response: ImportResult,
     }
 
+    ListInterruptedImports {
+        id: "imports_list",
+        summary: "List interrupted forks and imports",
+        method: Get,
+        path: "/imports",
+        role: Viewer,
+        request: Query<PageQuery>,
+        response: InterruptedImportList,
+    }
+
     AbandonImport(id: i64) {
         id: "imports_abandon",
-        summary: "Abandon an unfinished import",
+        summary: "Abandon an interrupted fork or import",
         method: Post,
         path: "/imports/{id}/abandon",
-        role: Operator,
+        role: Admin,
+        request: Json<AbandonImportRequest>,
+        response: ChangeResponse,
+    }
+
+    AdoptFork(id: i64) {
+        id: "imports_adopt",
+        summary: "Finish an interrupted fork",
+        method: Post,
+        path: "/imports/{id}/adopt",
+        role: Admin,
+        request: Json<AdoptForkRequest>,
         response: ChangeResponse,
     }
 
@@ -61,6 +83,9 @@ pub struct ImportQuery {
     pub object_format: ObjectFormat,
     /// Length in bytes of the ref list at the start of the body.
     pub refs: usize,
+    /// For a restore, the length in bytes of the repository's record, which precedes the ref list
+    /// as JSON, also in a dry run. Only an admin can restore its ID or a mirror.
+    pub record: Option<usize>,
     /// Estimated size of one replica.
     #[serde(default)]
     pub bytes: ByteSize,
@@ -135,4 +160,50 @@ pub struct CompareResponse {
     /// The repository's Git object format.
     #[serde(default)]
     pub object_format: Option<ObjectFormat>,
+}
+
+/// A fork, import or first push that stopped before its repository existed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct InterruptedImport {
+    /// The ID that the repository would have.
+    pub id: RepositoryId,
+    /// The name that it would have.
+    pub name: String,
+    /// The source of a fork.
+    pub source_id: Option<RepositoryId>,
+    /// When it began.
+    pub started_at: Timestamp,
+}
+
+/// A page of interrupted forks and imports.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct InterruptedImportList {
+    /// Ordered by ID.
+    pub imports: Vec<InterruptedImport>,
+    /// Cursor of the next page, if there is one.
+    pub next: Option<String>,
+}
+
+/// Request to discard an interrupted fork or import.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct AbandonImportRequest {
+    /// Reason for the audit log. Required.
+    pub reason: String,
+    /// Validate the request without changing anything.
+    #[serde(default)]
+    pub dry_run: bool,
+}
+
+/// Request to finish an interrupted fork.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct AdoptForkRequest {
+    /// Another name for the fork, if its own is taken.
+    pub name: Option<String>,
+    /// Reason for the audit log. Required.
+    pub reason: String,
+    /// Validate the request without changing anything.
+    #[serde(default)]
+    pub dry_run: bool,
 }

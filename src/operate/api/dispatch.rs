@@ -3,8 +3,8 @@
 use super::endpoint::Endpoint;
 use trued_admin::access::{branch_rules, components, ssh_keys, tokens};
 use trued_admin::content::{
-    adopt, backups, compare, forks, imports, lfs, mirrors, populate, purges, push_log, refs,
-    removals, repositories,
+    adopt, backups, compare, forks, imports, interrupted, lfs, mirrors, populate, purges, push_log,
+    recovery, refs, removals, repositories, rewind,
 };
 use trued_admin::fleet::{drains, fileservers, labels, maintenance_leases};
 use trued_admin::monitoring::status;
@@ -13,7 +13,7 @@ use trued_admin::reconciliation::{
     work,
 };
 use trued_admin::traffic::{routing, top, webhooks};
-use trued_admin::{audit_log, exceptions, inventory};
+use trued_admin::{audit_log, exceptions, inventory, policy_recovery};
 
 /// Expands to an exhaustive `match` on each area's enum, so the compiler reports an operation that
 /// is missing here.
@@ -36,7 +36,10 @@ macro_rules! dispatch {
 pub(crate) fn endpoints() -> Vec<Endpoint> {
     dispatch! {
         BackupOperation {
+            FinishRestore => recovery::finish_restore,
+            RestorePolicy => policy_recovery::restore,
             RequestBackup => backups::request,
+            RestoreInPlace => rewind::request,
         }
         BranchRuleOperation {
             ListBranchRules => branch_rules::list,
@@ -93,7 +96,9 @@ pub(crate) fn endpoints() -> Vec<Endpoint> {
         }
         ImportOperation {
             ImportRepository => imports::import,
-            AbandonImport => imports::abandon,
+            ListInterruptedImports => interrupted::list,
+            AbandonImport => interrupted::abandon,
+            AdoptFork => interrupted::adopt,
             PopulateRepository => populate::populate,
             CompareRefs => compare::compare,
         }

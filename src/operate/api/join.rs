@@ -12,7 +12,7 @@ use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, watch};
 use trued_admin::Admin;
-use trued_api_types::{FleetMembership, JoinRequest};
+use trued_api_types::{JoinRequest, JoinResponse};
 use trued_model::key::PublicKey;
 use trued_runtime::listener::{self, ClientAddress, ListenerSettings, Transport, UploadLimit};
 use trued_runtime::mtls::Identity;
@@ -71,7 +71,7 @@ async fn join(
     Extension(public_key): Extension<PublicKey>,
     Extension(ClientAddress(client)): Extension<ClientAddress>,
     Json(request): Json<JoinRequest>,
-) -> Result<Json<FleetMembership>, ApiError> {
+) -> Result<Json<JoinResponse>, ApiError> {
     static REFUSALS: LogLimit = LogLimit::new();
 
     let _permit = running.acquire().await.map_err(|error| ApiError::failed(error.to_string()))?;

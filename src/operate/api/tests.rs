@@ -47,6 +47,7 @@ mod join;
 mod lfs;
 mod pages;
 mod policy;
+mod policy_recovery;
 mod policy_values;
 mod replicas;
 mod reporting;
@@ -78,6 +79,7 @@ async fn fixture_on(scratch: ScratchDatabase) -> ApiFixture {
         admin: Admin {
             db: scratch.database().clone(),
             source: GoalEvaluator::new(scratch.url()).unwrap(),
+            recovery_keys: trued_testkit::recovery_keys(),
             definitions: fixed_goals(&[]),
             grace: GracePeriods::default(),
             default_schedule: None,
@@ -335,7 +337,7 @@ fn status(name: &str, number: u8) -> AgentStatus {
         components_digest: String::new(),
         components_version: 0,
         quotas_digest: String::new(),
-        branch_rules_version: 0,
+        description_digest: None,
         public_key: public_key(number),
         locks_removed: 0,
         bytes_per_second: 0,

@@ -222,7 +222,7 @@ pub async fn run(arguments: Arguments) -> anyhow::Result<Exit> {
         Command::Agent(args) => daemon::agent(&global, args).await,
         Command::Init(args) => Box::pin(init::run(&global, args)).await,
         Command::Migrate(args) => migrate::run(&global, args).await,
-        Command::Inventory(args) => inventory::run(&global, args).await,
+        Command::Inventory(args) => Box::pin(inventory::run(&global, args)).await,
         Command::Component(args) => component::run(&global, args).await,
         Command::Audit(args) => audit::run(&global, args).await,
         Command::Token(args) => token::run(&global, args).await,

@@ -93,7 +93,8 @@ pub(crate) fn for_process(global: &GlobalArgs, flags: &[Flag]) -> anyhow::Result
         }
     }
     let config = Config::from_layers(&layers)?;
-    Ok(ProcessConfig { config, layers, file: global.config.clone() })
+    let process = ProcessConfig { config, layers, file: global.config.clone() };
+    Ok(process.with_recovery_key_in(&global.data))
 }
 
 /// Returns the database URL from the flag or the configuration.

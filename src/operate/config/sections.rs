@@ -16,7 +16,9 @@ use trued_replication::push::PushSettings;
 use trued_router::{LfsSettings, RouteCacheSettings, RouterSettings, SshSettings};
 use trued_runtime::telemetry::TelemetrySettings;
 use trued_upstream::OutboundSettings;
-use trued_worker::{BackupSettings, ProgramSettings, QueueSettings, WorkerSettings};
+use trued_worker::{
+    BackupSettings, ProgramSettings, QueueSettings, RecoverySettings, WorkerSettings,
+};
 
 use crate::layers::{ConfigError, ConfigLayers, value_error};
 
@@ -46,6 +48,7 @@ pub struct Config {
     pub admission: AdmissionSettings,
     pub operation_log: OperationLogSettings,
     pub backup: BackupSettings,
+    pub recovery: RecoverySettings,
     pub lfs: LfsSettings,
     pub telemetry: TelemetrySettings,
     pub outbound: OutboundSettings,
@@ -111,6 +114,7 @@ impl Config {
             ("admission", self.admission.fields()),
             ("operation_log", self.operation_log.fields()),
             ("backup", self.backup.fields()),
+            ("recovery", self.recovery.fields()),
             ("lfs", self.lfs.fields()),
             ("telemetry", self.telemetry.fields()),
             ("outbound", self.outbound.fields()),

@@ -170,7 +170,7 @@ fn unknown_key_error_has_location_and_valid_names() {
         "trued.toml:2: unknown key nonsense.x; valid sections: database, http, join, goals, \
          fleet, heartbeat, dispatch, worker, queue, redis, backpressure, \
          background_scan, retention, push, router, ssh, jwt, route_cache, agent, fetch_cache, \
-         admission, operation_log, backup, lfs, telemetry, outbound"
+         admission, operation_log, backup, recovery, lfs, telemetry, outbound"
     );
 }
 

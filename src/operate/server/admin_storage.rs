@@ -2,15 +2,18 @@
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tracing::Instrument as _;
 use trued_admin::storage::{ForkOrder, RefOutcome, Storage};
 use trued_agent::layout::RootLayout;
-use trued_controller::distribution::{branch_rules, removal_markers};
+use trued_controller::distribution::description::DescriptionDistributor;
+use trued_controller::distribution::records::RecordSender;
 use trued_controller::observe::new_disk;
 use trued_db::serving::routing;
+use trued_db::storage::repositories::forking::ForkOutcome;
 use trued_model::client::Client;
 use trued_model::fleet::{Fileserver, Repository};
 use trued_model::hidden_refs::HiddenRefs;
@@ -21,10 +24,11 @@ use trued_model::wire::push::RefCommand;
 use trued_object_store::lfs::LfsStore;
 use trued_replication::content;
 use trued_replication::creation::RepositoryCreator;
-use trued_replication::creation::fork::{ForkError, ForkOptions};
+use trued_replication::creation::fork::{ForkAdoption, ForkError, ForkOptions};
 use trued_replication::push::{self, PushCoordinator};
 use trued_rpc::CallError;
 use trued_runtime::body::ByteStream;
+use trued_runtime::recovery_key::RecoveryKeys;
 
 /// How long a page waits for the replicas.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -41,6 +45,7 @@ pub(crate) struct AgentStorage {
     /// The refs that routers hide, which a fork does not get.
     pub(crate) hidden_refs: HiddenRefs,
     pub(crate) lfs: Option<LfsStore>,
+    pub(crate) recovery_keys: RecoveryKeys,
 }
 
 impl AgentStorage {
@@ -147,6 +152,13 @@ impl Storage for AgentStorage {
         Box::pin(async move { receiver.await.unwrap_or_else(|_| Err(interrupted())) })
     }
 
+    fn adopt_fork<'a>(
+        &'a self,
+        adoption: ForkAdoption<'a>,
+    ) -> BoxFuture<'a, Result<ForkOutcome, ForkError>> {
+        self.creator.adopt_fork(&self.coordinator.memory, self.lfs.as_ref(), adoption).boxed()
+    }
+
     fn undo(
         &self,
         id: RepositoryId,
@@ -155,18 +167,22 @@ impl Storage for AgentStorage {
         push::undo(&self.coordinator, id, order).boxed()
     }
 
-    fn deliver_branch_rules(&self) -> BoxFuture<'_, trued_db::Result<usize>> {
-        branch_rules::deliver(&self.coordinator.database, &self.coordinator.agents).boxed()
+    fn deliver_description(&self) -> BoxFuture<'_, trued_db::Result<usize>> {
+        let distributor = DescriptionDistributor {
+            database: self.coordinator.database.clone(),
+            agents: self.coordinator.agents.clone(),
+            keys: self.recovery_keys.clone(),
+        };
+        async move { distributor.deliver().await }.boxed()
     }
 
-    fn newest_branch_rules_version(&self) -> BoxFuture<'_, trued_db::Result<i64>> {
-        branch_rules::newest_version(&self.coordinator.database, &self.coordinator.agents).boxed()
-    }
-
-    fn deliver_removal_markers(&self, id: RepositoryId) -> BoxFuture<'_, ()> {
-        removal_markers::deliver(&self.coordinator.database, &self.coordinator.agents, id..=id)
-            .map(drop)
-            .boxed()
+    fn deliver_records(&self, ids: RangeInclusive<RepositoryId>) -> BoxFuture<'_, ()> {
+        let sender = RecordSender {
+            db: &self.coordinator.database,
+            agents: &self.coordinator.agents,
+            keys: &self.recovery_keys,
+        };
+        sender.deliver_now(ids).boxed()
     }
 }
 

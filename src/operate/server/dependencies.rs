@@ -1,17 +1,20 @@
-//! The dependencies that a component can run without: the LFS store, the backup store, Redis and
-//! the issuers of signed tokens.
+//! The dependencies that a component can run without: the LFS store, the backup store, Redis, the
+//! recovery key and the issuers of signed tokens.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use trued_config::Config;
+use trued_db::Database;
 use trued_db::access::component_status::dependency_errors::DependencyErrors;
 use trued_jwt::Issuers;
 use trued_model::rng::Rng;
 use trued_notify::{RedisTransport, SendBuffer, TransportStatus};
 use trued_object_store::Store;
+use trued_runtime::recovery_key::RecoveryKeys;
 use trued_runtime::shutdown::Shutdown;
 
-use crate::ServerError;
+use crate::{ServerError, recovery_key};
 
 /// What one component uses. Its heartbeats report their state.
 #[derive(Debug, Clone)]
@@ -19,21 +22,36 @@ pub(crate) struct Dependencies {
     pub lfs_store: Option<Store>,
     pub backup_store: Option<Store>,
     pub redis: Option<SendBuffer>,
+    /// The key file, and the keys that were last read from it.
+    pub recovery_keys: Option<(PathBuf, RecoveryKeys)>,
 }
 
 impl Dependencies {
-    pub(crate) fn errors(&self, component: &str) -> DependencyErrors {
+    /// Reloads the recovery keys, and returns what the component cannot use.
+    pub(crate) async fn refresh(
+        &self,
+        db: &Database,
+        component: &str,
+    ) -> trued_db::Result<DependencyErrors> {
+        let recovery_key = match &self.recovery_keys {
+            Some((path, keys)) => recovery_key::reload(db, path, keys).await?,
+            None => None,
+        };
         let redis =
             self.redis.as_ref().and_then(|send_buffer| match send_buffer.transport_status() {
                 TransportStatus::Down { reason, .. } => Some(reason),
                 TransportStatus::Unknown | TransportStatus::Up => None,
             });
-        DependencyErrors {
+        Ok(DependencyErrors {
             component: component.to_owned(),
             lfs_store: self.lfs_store.as_ref().and_then(Store::problem),
-            backup_store: self.backup_store.as_ref().and_then(Store::problem),
+            backup_store: self
+                .backup_store
+                .as_ref()
+                .and_then(|store| store.problem().or_else(|| store.content_problem())),
             redis,
-        }
+            recovery_key,
+        })
     }
 }
 
@@ -42,7 +60,7 @@ pub(crate) fn monitor_store(store: Option<&Store>, shutdown: &Shutdown) {
     let Some(store) = store.cloned() else { return };
     shutdown.spawn("store", move |stop| {
         let store = store.clone();
-        async move { store.monitor(&stop).await }
+        async move { store.monitor(&stop, || std::future::ready(Ok(()))).await }
     });
 }
 

@@ -67,7 +67,8 @@ impl Heartbeat {
 
     async fn record(&self, kind: heartbeats::Heartbeat) -> trued_db::Result<()> {
         let id = &self.component.id;
-        dependency_errors::record(&self.db, &self.dependencies.errors(id)).await?;
+        let errors = self.dependencies.refresh(&self.db, id).await?;
+        dependency_errors::record(&self.db, &errors).await?;
         heartbeats::record(&self.db, id, kind).await
     }
 

@@ -6,15 +6,15 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use tokio::time::Instant;
-use trued_api_types::{ErrorBody, FleetMembership, JoinRequest, JoiningFileserver};
+use trued_api_types::{ErrorBody, JoinRequest, JoinResponse, JoiningFileserver};
 use trued_model::grant::{Credentials, Role};
 use trued_runtime::http::describe_error;
 use trued_runtime::mtls::{Identity, WRONG_KEY_MESSAGE};
 
-use crate::ProcessConfig;
 use crate::credentials::{self, PendingKey};
 use crate::error::{ErrorKind, ServerError};
 use crate::process::agent_failure_with_hint;
+use crate::{ProcessConfig, recovery_key};
 
 /// Environment variable that contains the join token.
 const TOKEN_VARIABLE: &str = "TRUED_JOIN_TOKEN";
@@ -96,7 +96,7 @@ pub async fn ensure_credentials(
     let has_joined = previous.is_some();
     let fleet = previous.map(|previous| previous.fleet).or(fleet);
     let request = JoinRequest { token, name, role, fileserver, fleet };
-    let membership = match request_membership(url, &key, &request).await {
+    let response = match request_membership(url, &key, &request).await {
         // A service keeps its spent token. The fleet then reports the disk as empty.
         Err(error) if has_joined && is_refusal(&error) => {
             tracing::warn!(%error, "the storage root is new; keeping the existing credentials");
@@ -104,8 +104,12 @@ pub async fn ensure_credentials(
         }
         result => result?,
     };
+    // Saved first, because a component that has credentials does not join again.
+    if let Some(text) = &response.recovery_keys {
+        recovery_key::save_received(&process.config, text);
+    }
     let component = key.component(&request.name, role);
-    key.finish(component, membership)?;
+    key.finish(component, response.membership)?;
     tracing::info!(component = request.name, %role, "joined the fleet");
     Ok(())
 }
@@ -179,7 +183,7 @@ async fn request_membership(
     url: &str,
     key: &PendingKey,
     request: &JoinRequest,
-) -> anyhow::Result<FleetMembership> {
+) -> anyhow::Result<JoinResponse> {
     let pinned = trued_admin::access::join::pinned_keys(&request.token).ok_or_else(|| {
         ServerError::invalid("the join token is malformed")
             .hint("use the whole output of `trued token create`; it starts with trued_join_")

@@ -19,6 +19,7 @@ mod notify;
 mod placement;
 mod probes;
 pub mod process;
+pub mod recovery_key;
 pub mod settings;
 mod shutdown;
 mod sighup;

@@ -37,7 +37,7 @@ use crate::process::load_context;
 use crate::shutdown::SHUTDOWN_TIMEOUT;
 use crate::sighup::handle_sighup;
 use crate::startup::Startup;
-use crate::{ProcessConfig, ServerError, database, notify};
+use crate::{ProcessConfig, ServerError, database, notify, recovery_key};
 use child::AgentSupervisor;
 use directory::DataDirectory;
 use fleet::LocalFleet;
@@ -73,6 +73,8 @@ pub struct LocalFleetOptions {
     pub zones: u16,
     /// Whether an agent that exits is restarted.
     pub respawn: bool,
+    /// Whether to rotate the recovery key, or replace a lost one.
+    pub new_recovery_key: bool,
     /// Command-line flags that give the agents the log level and format of this process.
     pub log_flags: Vec<String>,
 }
@@ -157,6 +159,10 @@ async fn run_fleet(
     let size = options.size();
     let register = startup.retry(|| fleet::prepare(&db, &identity, &data, size, port));
     let members = progress.during("the database to register the components", register).await?;
+    let set_up_key = startup.retry(|| recovery_key::set_up(&db, &config, options.new_recovery_key));
+    if let Some(notice) = progress.during("the database to name the key", set_up_key).await? {
+        report(&notice);
+    }
     let capacity = match config.agent.capacity.nonzero() {
         Some(configured) => configured,
         None => share_of_disk(data.path(), members.agents.len())?,

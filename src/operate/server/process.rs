@@ -36,7 +36,7 @@ use crate::sighup::handle_sighup;
 use crate::startup::Startup;
 use crate::wiring::ProcessContext;
 use crate::wiring::router::{self, RouterInputs, RouterListeners};
-use crate::{ProcessConfig, credentials, database, notify, probes, ssh, stores};
+use crate::{ProcessConfig, credentials, database, notify, probes, recovery_key, ssh, stores};
 
 /// Options of a controller process.
 #[derive(Debug)]
@@ -104,6 +104,7 @@ async fn controller(
         drain: config.http.shutdown_delay,
         timeout: if worker.is_some() { worker_timeout(&config) } else { SHUTDOWN_TIMEOUT },
     };
+    startup.retry(|| recovery_key::record_first(&db, &config)).await?;
     let context = load_context(startup, &config, &db, &fleet).await?;
     startup.retry(|| context.publish_settings()).await?;
     startup.retry(|| context.check_builtins()).await?;
@@ -230,7 +231,12 @@ async fn router(
     let redis = redis_transport(&config, &fleet.fleet_id, &rng)?;
     let send_buffer = redis.as_ref().map(|redis| redis.send_buffer().clone());
     start_redis_sender(redis.as_ref(), shutdown);
-    let dependencies = Dependencies { lfs_store, backup_store: None, redis: send_buffer.clone() };
+    let dependencies = Dependencies {
+        lfs_store,
+        backup_store: None,
+        redis: send_buffer.clone(),
+        recovery_keys: None,
+    };
     let component = credentials.component.clone();
     Heartbeat { db: db.clone(), component, clock: clock.clone(), dependencies }.start(shutdown);
 

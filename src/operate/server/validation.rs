@@ -20,7 +20,7 @@ use trued_runtime::shutdown::Shutdown;
 use crate::error::format_chain;
 use crate::listeners::api_certificate;
 use crate::wiring::router;
-use crate::{ProcessConfig, ServerError, dependencies, ssh, stores};
+use crate::{ProcessConfig, ServerError, dependencies, recovery_key, ssh, stores};
 
 impl ProcessConfig {
     /// Checks the settings that components with these roles use.
@@ -48,6 +48,7 @@ impl ProcessConfig {
         let source = self.layers.describe_source("http.listen", Some("--listen"));
         listen::check_api(http.listen, &source, has_tls)?;
         dependencies::token_issuers(&self.config)?;
+        recovery_key::load(&self.config)?;
         check_distinct(&[
             ("http.listen", Some(http.listen)),
             ("telemetry.metrics_listen", self.config.telemetry.metrics_listen),
@@ -57,6 +58,7 @@ impl ProcessConfig {
     }
 
     fn validate_worker(&self) -> anyhow::Result<()> {
+        recovery_key::load(&self.config)?;
         stores::backup_store(&self.config)?;
         check_shared_services(&self.config)
     }

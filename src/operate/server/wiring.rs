@@ -13,7 +13,7 @@ use trued_config::Config;
 use trued_db::Database;
 use trued_db::topology::fleet::FleetIdentity;
 use trued_goals::session::GoalEvaluator;
-use trued_model::grant::Credentials;
+use trued_model::grant::{Credentials, Role};
 use trued_model::placement::Placement;
 use trued_model::rng::Rng;
 use trued_notify::{AttemptNotifier, ReconcileTrigger, RedisTransport, SendBuffer};
@@ -24,19 +24,22 @@ use trued_revisions::ActiveDefinitions;
 use trued_rpc::AgentClient;
 use trued_runtime::clock::DatabaseClock;
 use trued_runtime::random;
+use trued_runtime::recovery_key::RecoveryKeys;
 use trued_runtime::shutdown::Shutdown;
 use trued_runtime::telemetry::metrics::Registry;
 
 use crate::dependencies::{Dependencies, monitor_store, redis_transport, start_redis_sender};
 use crate::heartbeat::{Heartbeat, database_clock};
 use crate::placement::RuledPlacement;
-use crate::{ServerError, goal_evaluator, stores};
+use crate::{ServerError, goal_evaluator, recovery_key, stores};
 
 /// State shared by all components of one process.
 pub(crate) struct ProcessContext {
     config: Config,
     db: Database,
     fleet: FleetIdentity,
+    /// Heartbeats keep the keys up to date.
+    recovery_keys: RecoveryKeys,
     pub(crate) evaluator: GoalEvaluator,
     pub(crate) definitions: ActiveDefinitions,
     pub(crate) placement: Arc<dyn Placement>,
@@ -70,6 +73,9 @@ impl ProcessContext {
             return Err(error.hint("store the built-in goals with `trued migrate`").into());
         }
 
+        let recovery_keys = RecoveryKeys::default();
+        recovery_key::reload(&db, recovery_key::path(&config), &recovery_keys).await?;
+
         let placement = RuledPlacement::new(&config, definitions.clone(), evaluator.clone());
         let rng = Arc::new(Rng::new(random::seed()?));
         let redis = redis_transport(&config, &fleet.fleet_id, &rng)?;
@@ -79,6 +85,7 @@ impl ProcessContext {
             config,
             db,
             fleet,
+            recovery_keys,
             evaluator,
             definitions,
             placement: Arc::new(placement),
@@ -104,10 +111,13 @@ impl ProcessContext {
         credentials: &Credentials,
         backup_store: Option<Store>,
     ) {
+        let key_file = recovery_key::path(&self.config).to_owned();
+        let uses_key = credentials.component.role != Role::Router;
         let dependencies = Dependencies {
             lfs_store: self.lfs_store.clone(),
             backup_store,
             redis: self.send_buffer(),
+            recovery_keys: uses_key.then(|| (key_file, self.recovery_keys.clone())),
         };
         let heartbeat = Heartbeat {
             db: self.db.clone(),

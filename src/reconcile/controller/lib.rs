@@ -23,6 +23,7 @@ use trued_planner::RepairSet;
 use trued_revisions::ActiveDefinitions;
 use trued_rpc::AgentClient;
 use trued_runtime::clock::{self, DatabaseClock};
+use trued_runtime::recovery_key::RecoveryKeys;
 use trued_runtime::shutdown::Shutdown;
 
 pub mod dispatch;
@@ -66,6 +67,7 @@ pub struct Controller {
     /// Client with this controller's key before its last rotation. Used only to send the trusted
     /// keys to agents that reject the current key.
     pub previous_agents: Option<AgentClient>,
+    pub recovery_keys: RecoveryKeys,
     /// Notifies workers of new attempts.
     pub notifier: AttemptNotifier,
     /// Delivers events and requests for an evaluation or a dispatch round.
@@ -86,6 +88,7 @@ struct ControllerContext {
     source: GoalEvaluator,
     definitions: ActiveDefinitions,
     fleet_id: String,
+    recovery_keys: RecoveryKeys,
     notifier: AttemptNotifier,
     trigger: ReconcileTrigger,
     metrics: Arc<ControllerMetrics>,
@@ -131,8 +134,8 @@ impl Controller {
         spawn_loop("triggers", |shared, stop| evaluate::triggers::run(shared, stop).boxed());
 
         let context = Arc::clone(&shared);
-        tasks.spawn("removal-markers", move |stop| {
-            distribution::removal_markers::run(Arc::clone(&context), agents.clone(), stop)
+        tasks.spawn("records", move |stop| {
+            distribution::records::run(Arc::clone(&context), agents.clone(), stop)
         });
         tasks.spawn("heartbeat", move |stop| observe::run(Arc::clone(&shared), keys.clone(), stop));
 
@@ -171,6 +174,7 @@ impl Controller {
             source: self.source.with_session_reuse(),
             definitions: self.definitions,
             fleet_id: self.agents.fleet().to_owned(),
+            recovery_keys: self.recovery_keys,
             notifier: self.notifier,
             trigger: self.trigger,
             metrics: self.metrics,

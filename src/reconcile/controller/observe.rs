@@ -26,6 +26,7 @@ use trued_model::wire::AgentStatus;
 use trued_rpc::{AgentClient, CallError};
 
 use crate::ControllerContext;
+use crate::distribution::description::DescriptionDistributor;
 use crate::distribution::expected::ExpectedState;
 use crate::distribution::keys::KeyDistributor;
 use crate::distribution::readiness;
@@ -85,7 +86,7 @@ struct HeartbeatMonitor {
     /// Recent observations by other components.
     peer_reports: Vec<PeerReport>,
     heartbeats: JoinSet<(FileserverId, Result<AgentStatus, CallError>)>,
-    /// Trusted keys, quota overrides, branch rules and readiness reports being sent to agents, and
+    /// Trusted keys, quota overrides, descriptions and readiness reports being sent to agents, and
     /// new disks being accepted.
     agent_updates: JoinSet<()>,
     comparisons: ComparisonScheduler,
@@ -101,7 +102,11 @@ pub(super) async fn run(
     let mut monitor = HeartbeatMonitor {
         lease: LeaderLease::new(&shared.database, "observe", &shared.holder, LEASE_TTL),
         traffic: TrafficCollector::new(Arc::clone(&shared), distributor.agents.clone()),
-        comparisons: ComparisonScheduler::new(shared.database.clone(), distributor.agents.clone()),
+        comparisons: ComparisonScheduler::new(
+            shared.database.clone(),
+            distributor.agents.clone(),
+            shared.recovery_keys.clone(),
+        ),
         agents: distributor.agents.clone(),
         distributor,
         shared,
@@ -145,7 +150,7 @@ impl HeartbeatMonitor {
         self.is_leader = self.lease.ensure_held().await;
         if let Err(error) = self.reload().await {
             // The peer reports and quota overrides are now stale.
-            self.expected.forget_quotas_and_rules();
+            self.expected.forget_quotas();
             self.peer_reports.clear();
             let error = &error as &dyn std::error::Error;
             tracing::warn!(error, "failed to read fileservers; polling the known ones");
@@ -158,11 +163,16 @@ impl HeartbeatMonitor {
         let components = components::list(db).await?;
         self.shared.clock.sync(db.now()).await?;
         self.peer_reports = routing::peer_reports(db, MAX_REPORT_AGE).await?;
-        self.sync_fileservers(rows);
+        self.sync_fileservers(rows.clone());
         if self.expected.refresh_keys_and_quotas(&self.shared.database, components).await {
             self.poll_online_agents_now();
         }
-        self.expected.refresh_rules(&self.shared.database).await
+        let distributor = DescriptionDistributor {
+            database: self.shared.database.clone(),
+            agents: self.agents.clone(),
+            keys: self.shared.recovery_keys.clone(),
+        };
+        self.expected.refresh_description(&distributor, &rows, &mut self.agent_updates).await
     }
 
     /// Keeps a change from waiting for the heartbeat interval. The other agents are polled more

@@ -11,8 +11,8 @@ use tracing::instrument::WithSubscriber as _;
 use tracing::subscriber::NoSubscriber;
 use trued_db::Database;
 use trued_db::error::format_chain;
-use trued_db::policy::fleet_settings;
 use trued_db::reconcile::programs;
+use trued_db::reconcile::recovery_hold;
 use trued_db::report::availability::{self, Loss};
 use trued_db::simulation::{SimulationDatabase, Snapshot};
 use trued_db::topology::fileservers;
@@ -92,7 +92,7 @@ impl Simulator {
         let mut report = SimulationReport::default();
         // The drill is short. It comes first so that a long comparison cannot use up its time.
         Box::pin(drill::check(self, &change, deadline, &mut report)).await?;
-        if change.may_have_effects() || fleet_settings::awaits_goals(&self.database).await? {
+        if change.may_have_effects() || recovery_hold::awaits_policy(&self.database).await? {
             Box::pin(self.compare(&mut change, deadline, &mut report)).await?;
         } else {
             report.windows = report::windows(&[], &change, self.database.now().await?);

@@ -195,6 +195,7 @@ impl ControllerFixture {
             changed: false,
             bytes: ByteSize::new(100),
             version: 0,
+            record_version: 0,
         };
         agent.entries.insert(repository, entry);
     }
@@ -262,6 +263,7 @@ impl ControllerFixture {
             settings,
             database: self.db().clone(),
             source,
+            recovery_keys: trued_testkit::recovery_keys(),
             definitions,
             agents: AgentClient::new(&credentials("c", Role::Controller, CONTROLLER_SEED)).unwrap(),
             previous_agents: None,

@@ -32,6 +32,7 @@ pub const SHIPPED: &[(&str, &str)] = &[
     ("relocate", include_str!("../../../repairs/relocate.toml")),
     ("remove-repository", include_str!("../../../repairs/remove-repository.toml")),
     ("repack", include_str!("../../../repairs/repack.toml")),
+    ("restore", include_str!("../../../repairs/restore.toml")),
     ("resume", include_str!("../../../repairs/resume.toml")),
     ("rebalance", include_str!("../../../repairs/rebalance.toml")),
     ("resync", include_str!("../../../repairs/resync.toml")),

@@ -20,10 +20,7 @@ use crate::view::{FleetView, InFlightLoad, NoLoad, RepositoryView, is_available}
 pub mod alternatives;
 mod removed;
 mod replication_factor;
-
-/// Salvage downloads every replica, so it is not planned for a finding that has already failed this
-/// many times.
-const MAX_SALVAGE_ATTEMPTS: i32 = 3;
+mod restore;
 
 /// Plans the repair of a finding.
 pub fn plan(
@@ -43,10 +40,17 @@ pub fn plan_with_load(
     in_flight: &dyn InFlightLoad,
     seed: u64,
 ) -> Result<Plan, Deferral> {
+    let subject = finding.subject.repository().and_then(|id| fleet.repositories.get(&id));
+    if subject.is_some_and(|view| view.repository.record_version == 0)
+        && repair.step.depends_on_policy()
+    {
+        return Err(Deferral::Unrecorded);
+    }
     let planner = || Planner::new(finding, repair, fleet, in_flight);
     match repair.step {
         Step::Resync => planner()?.plan_resync(),
         Step::Replicate => planner()?.plan_replicate(seed),
+        Step::Restore => restore::plan(&planner()?, seed),
         Step::Move => planner()?.plan_move(seed),
         Step::MoveRemoved => removed::plan(&planner()?, seed),
         Step::Verify | Step::Scrub => planner()?.plan_in_place(Planner::subject_fileserver),
@@ -143,12 +147,7 @@ impl<'a> Planner<'a> {
     }
 
     fn plan_resync(&self) -> Result<Plan, Deferral> {
-        let destination = self.fileserver_with_space()?;
-        // A resync without a source is a salvage.
-        if self.needs_salvage() && self.finding.tries < MAX_SALVAGE_ATTEMPTS {
-            return Ok(self.build_plan(None, destination));
-        }
-        self.plan_copy(destination)
+        self.plan_copy(self.fileserver_with_space()?)
     }
 
     fn plan_replicate(&self, seed: u64) -> Result<Plan, Deferral> {
@@ -413,7 +412,7 @@ impl<'a> Planner<'a> {
     fn choose_source(&self, destination: FileserverId) -> Result<FileserverId, Deferral> {
         let mut sources = self.possible_sources(destination);
         if sources.is_empty() {
-            return Err(self.no_source_deferral());
+            return Err(Deferral::NoSource);
         }
 
         // Resume from the same source, because another source has different pack files.
@@ -489,38 +488,6 @@ impl<'a> Planner<'a> {
         self.repository
             .replica_on(fileserver_id)
             .is_some_and(|replica| replica.verified_at.is_some())
-    }
-
-    /// Whether no replica is healthy, even on an offline fileserver, and at least one is corrupt. A
-    /// corrupt replica has no recorded checksum and may still have the authoritative refs; a
-    /// diverged replica does not.
-    fn needs_salvage(&self) -> bool {
-        let RepositoryView { repository, replicas, .. } = self.repository;
-        repository.checksum.is_some()
-            && !replicas.iter().any(|replica| self.repository.is_authoritative(replica))
-            && replicas.iter().any(|replica| {
-                matches!(replica.state, ReplicaState::Live | ReplicaState::Leaving)
-                    && !replica.in_sync
-                    && replica.checksum.is_none()
-            })
-    }
-
-    /// Explains the lack of a source: either the healthy replicas are unreachable, or there are
-    /// none and an operator must intervene.
-    fn no_source_deferral(&self) -> Deferral {
-        let is_healthy = |replica| self.repository.is_authoritative(replica);
-        if self.repository.repository.checksum.is_none()
-            || self.repository.replicas.iter().any(is_healthy)
-        {
-            return Deferral::NoSource;
-        }
-        if self.repair.step != Step::Resync && self.needs_salvage() {
-            // Only the resync can determine whether the repository is recoverable.
-            return Deferral::NoSource;
-        }
-        let reason =
-            "unrecoverable: no replica has the authoritative checksum; nothing will be removed";
-        Deferral::Stuck { reason: reason.to_owned() }
     }
 }
 

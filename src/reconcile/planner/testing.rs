@@ -126,6 +126,7 @@ pub fn repository(id: i64, on: &[i64]) -> RepositoryView {
             push_epoch: 0,
             repair_epoch: 0,
             write_lock_until: None,
+            record_version: 1,
             removed_at: None,
         },
         replicas: on.iter().map(|fileserver| replica(id, *fileserver)).collect(),
@@ -175,6 +176,7 @@ pub fn repair(step: Step) -> Repair {
 pub fn finding(id: i64, step: Step, subject: Subject) -> Finding {
     let (goal, priority) = match step {
         Step::Replicate => ("replicas-suffice", 200),
+        Step::Restore => ("replicas-exist", 950),
         Step::Resync => ("replicas-match", 100),
         Step::Move => ("disks-balance", 20),
         Step::Verify => ("replicas-verified", 50),

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use trued_db::policy::fleet_settings;
 use trued_db::reconcile::goals::GoalRegistration;
+use trued_db::reconcile::recovery_hold;
 use trued_db::reconcile::revisions::{self, NewRevision};
 use trued_db::{Database, DatabaseError};
 use trued_goals::file::digest;
@@ -11,7 +11,9 @@ use trued_goals::overrides::effective_digest;
 use trued_model::revision::{DefinitionFiles, POLICY_FILE, Revision, RevisionFiles};
 use trued_model::version::is_newer;
 
-use crate::files::{builtin_files, by_name, effective_files, goal_files, summarize};
+use crate::files::{
+    builtin_files, by_name, effective_files, goal_files, storage_errors, summarize,
+};
 use crate::{Definitions, Proposal, sql_engine};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
@@ -86,7 +88,7 @@ pub async fn apply(
     }
     check_confirmation(review.confirmation, confirmed)?;
     if proposal.is_unchanged()
-        && !fleet_settings::awaits_goals(db).await?
+        && !recovery_hold::awaits_policy(db).await?
         && let Some(latest) = revisions::list(db, i64::MAX, 1).await?.pop()
         && latest.number == base
     {
@@ -105,6 +107,31 @@ pub async fn apply(
     }
     new.by_operator = true;
     revisions::store(db, &new).await?.ok_or(ApplyError::Superseded { base })
+}
+
+/// Stores the operator's files of a recovered policy, unless they are in force. They were reviewed
+/// when they were first applied, but their destructive goals need a new confirmation.
+pub async fn store_recovered(
+    db: &Database,
+    operator: &DefinitionFiles,
+    author: Author<'_>,
+) -> Result<(), ApplyError> {
+    let errors = storage_errors(operator);
+    if !errors.is_empty() {
+        return Err(ApplyError::Invalid(errors));
+    }
+    // The files may tune built-in goals that an old dump lacks.
+    store_builtins(db).await?;
+    let base = revisions::latest_number(db).await?;
+    let old = revisions::files(db, base).await?;
+    if old.operator == *operator {
+        return Ok(());
+    }
+    let files = RevisionFiles { builtin: old.builtin.clone(), operator: operator.clone() };
+    let current = Definitions::parse(base, old, sql_engine(db));
+    let proposed = Definitions::parse(base + 1, files, sql_engine(db));
+    let new = new_revision(db, &current, &proposed, author);
+    revisions::store(db, &new).await?.map(drop).ok_or(ApplyError::Superseded { base })
 }
 
 /// Describes the step from `current` to `proposed`. A changed goal loses its allowance, because

@@ -31,7 +31,7 @@ mod tests;
 pub use active::{ActiveDefinitions, sql_engine};
 pub use apply::{
     ApplyError, Author, BuiltinUpdate, ConfirmationError, apply, builtins_are_outdated,
-    check_confirmation, store_builtins,
+    check_confirmation, store_builtins, store_recovered,
 };
 pub use definitions::Definitions;
 pub use directory::{DirectoryError, read_directory, read_subdirectories, write_directory};

@@ -1,7 +1,7 @@
 //! Tests of reviewing and applying changes, on each available engine.
 
 use trued_db::Database;
-use trued_db::policy::fleet_settings;
+use trued_db::reconcile::recovery_hold;
 use trued_db::reconcile::{goals, revisions};
 use trued_db::scratch::ScratchDatabase;
 use trued_db::storage::repositories;
@@ -273,13 +273,24 @@ async fn upgrade_changes_builtins_and_keeps_operator_files() {
 #[tokio::test]
 async fn only_an_operator_confirms_the_goals_after_a_rebuild() {
     for fleet in fleets().await {
-        query(fleet.db(), "UPDATE fleet_settings SET rebuilt_at = 1").execute().await.unwrap();
+        query(fleet.db(), "UPDATE fleet_settings SET recovery_hold = 'policy'")
+            .execute()
+            .await
+            .unwrap();
         let mut builtin = builtin_files();
         builtin.remove(RACKS_DIFFER);
         replace_builtins(fleet.db(), builtin, "99.0.0").await.unwrap();
-        assert!(fleet_settings::awaits_goals(fleet.db()).await.unwrap());
+        assert!(recovery_hold::awaits_policy(fleet.db()).await.unwrap());
         assert_eq!(fleet.apply(&[]).await.number, 3);
-        assert!(!fleet_settings::awaits_goals(fleet.db()).await.unwrap());
+        assert_eq!(recovery_hold::current(fleet.db()).await.unwrap(), None);
+
+        // Correcting a restored policy does not end the restore.
+        let restoring =
+            "UPDATE fleet_settings SET recovery_hold = 'policy', former_locations = '[{}]'";
+        query(fleet.db(), restoring).execute().await.unwrap();
+        fleet.apply(&[]).await;
+        let hold = recovery_hold::current(fleet.db()).await.unwrap();
+        assert_eq!(hold, Some(trued_model::recovery_hold::RecoveryHold::Restore));
         fleet.scratch.close().await;
     }
 }

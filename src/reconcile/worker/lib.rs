@@ -10,6 +10,7 @@ use crate::metrics::WorkerMetrics;
 use crate::preflight::Preflight;
 use futures::FutureExt as _;
 use std::sync::Arc;
+use std::sync::atomic::AtomicI64;
 use tokio_util::sync::CancellationToken;
 use trued_db::Database;
 use trued_model::rng::Rng;
@@ -19,10 +20,13 @@ use trued_queue::{AttemptHandler, WorkerPoolConfig};
 use trued_replication::push::PushCoordinator;
 use trued_revisions::ActiveDefinitions;
 use trued_rpc::AgentClient;
+use trued_runtime::recovery_key::RecoveryKeys;
 use trued_upstream::OutboundSettings;
 
+mod backup_store;
 mod barrier;
 mod completion;
+pub mod description;
 mod execute;
 mod lease;
 pub mod metrics;
@@ -39,8 +43,11 @@ mod testing;
 #[cfg(test)]
 mod tests;
 
+pub use backup_store::BackupStoreMonitor;
 pub use recheck::{GoalRechecker, Recheck};
-pub use settings::{BackupSettings, ProgramSettings, QueueSettings, WorkerSettings};
+pub use settings::{
+    BackupSettings, ProgramSettings, QueueSettings, RecoverySettings, WorkerSettings,
+};
 pub use steps::ProgramRunner;
 
 /// The storage that a worker uses, other than the database and the fileservers.
@@ -48,6 +55,8 @@ pub use steps::ProgramRunner;
 pub struct Stores {
     /// The backup store, or `None` if backups are disabled.
     pub backup: Option<trued_object_store::Store>,
+    /// The last identity marker that this worker found in the backup store, or 0.
+    pub backup_marker: Arc<AtomicI64>,
     /// The LFS store, or `None` if LFS is disabled.
     pub lfs: Option<trued_object_store::lfs::LfsStore>,
 }
@@ -60,6 +69,7 @@ pub struct Worker {
     pub queue: QueueSettings,
     /// How mirrors reach their upstreams.
     pub outbound: OutboundSettings,
+    pub recovery_keys: RecoveryKeys,
     pub database: Database,
     pub agents: AgentClient,
     /// Lists and updates authoritative refs, for steps that write to a repository.

@@ -133,7 +133,7 @@ mod tests {
         let db = scratch.database();
         trued_db::testing::query(db, "ALTER TABLE mirrors RENAME TO away").execute().await.unwrap();
         let id = trued_model::id::RepositoryId(1);
-        let error = trued_db::storage::mirrors::write_refusal(db, id).await.unwrap_err();
+        let error = trued_db::storage::mirrors::by_id(db, id).await.unwrap_err();
         assert!(!matches!(StepOutcome::from(error), StepOutcome::Unavailable(_)));
         scratch.close().await;
     }

@@ -116,3 +116,15 @@ settings_section! {
         url: Option<StoreUrl> = None,
     }
 }
+
+settings_section! {
+    /// The `[recovery]` section.
+    pub struct RecoverySettings {
+        /// File with the recovery key, for controllers, workers and the commands that recover a
+        /// fleet. Changes to the file apply within seconds. Defaults to `recovery.key` beside the
+        /// credentials file for `trued init`, `serve` and `worker`, and otherwise in the data
+        /// directory.
+        #[format(optional(path()))]
+        key_file: Option<PathBuf> = None,
+    }
+}

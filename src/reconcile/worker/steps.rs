@@ -24,6 +24,7 @@ mod remove;
 mod remove_repository;
 mod repack;
 mod replicate;
+mod restore;
 mod resume;
 mod resync;
 mod scrub;
@@ -40,7 +41,6 @@ mod context;
 mod lfs;
 mod progress;
 mod redundancy;
-mod salvage;
 
 pub(super) use context::StepContext;
 pub use exec::ProgramRunner;
@@ -53,6 +53,7 @@ pub(super) fn run(step: StepContext<'_>) -> BoxFuture<'_, StepResult> {
     match step.attempt.plan.step {
         Step::Resync => resync::run(step).boxed(),
         Step::Replicate => replicate::run(step).boxed(),
+        Step::Restore => restore::run(step).boxed(),
         Step::Move => move_replica::run(step).boxed(),
         Step::MoveRemoved => move_removed::run(step).boxed(),
         Step::Verify => verify::run(step).boxed(),

@@ -20,6 +20,7 @@ use trued_planner::view::{FleetView, RepositoryView};
 use trued_testkit::agent::assessment;
 use trued_testkit::{on_each_engine, secs, wait_for, wait_until_async};
 
+mod backup_store;
 mod batches;
 mod concurrent_push;
 mod lfs;

@@ -3,7 +3,7 @@
 //! Each repository has an expected fingerprint, persisted after every write by the agent, and the
 //! fingerprint last observed by the scan. If they differ, the entry is marked `changed` until it is
 //! verified. This also detects corruption that occurred while the agent was down. Repositories that
-//! a repair is writing are skipped. File contents are never read.
+//! a repair is writing are skipped. Git's files are never read.
 
 mod change;
 mod failures;
@@ -14,6 +14,7 @@ mod shared_inodes;
 pub(super) use change::{ChangedFiles, TrackedChange};
 pub(super) use shared_inodes::FileIdentity;
 
+use crate::disk::contents_if_readable;
 use crate::durable::{self, Durability};
 use crate::fetch_cache::{FetchCache, Scope};
 use crate::identity;
@@ -29,6 +30,7 @@ use std::io;
 use std::ops::Bound;
 use std::sync::Arc;
 use trued_model::id::RepositoryId;
+use trued_model::record::RepositoryRecord;
 use trued_model::wire::{InventoryEntry, InventoryPage};
 use trued_model::{ByteSize, Timestamp};
 
@@ -61,7 +63,7 @@ pub(super) struct ScanProgress {
     pub(super) complete: bool,
 }
 
-/// In-memory index of all replicas, at 80 bytes per repository.
+/// In-memory index of all replicas, at 88 bytes per repository.
 #[derive(Debug)]
 pub(super) struct Inventory {
     layout: RootLayout,
@@ -70,6 +72,8 @@ pub(super) struct Inventory {
     unlocked: Condvar,
     /// Orders the writes of the list of corrupt files.
     writing_corrupt_files: Mutex<()>,
+    /// Keeps an earlier read of a record from replacing a later one.
+    reading_record: Mutex<()>,
 }
 
 /// The mutable state of the [`Inventory`]. Every update of an entry increments `generation`.
@@ -103,6 +107,8 @@ struct Entry {
     changed: bool,
     /// Version from the identity file; 0 if unknown.
     version: i64,
+    /// See [`InventoryEntry::record_version`].
+    record_version: i64,
     /// The last scan that found this repository.
     last_scan: u32,
 }
@@ -142,6 +148,7 @@ impl Inventory {
             inner: Mutex::new(InventoryState { shared, ..InventoryState::default() }),
             unlocked: Condvar::new(),
             writing_corrupt_files: Mutex::default(),
+            reading_record: Mutex::default(),
         })
     }
 
@@ -296,6 +303,21 @@ impl Inventory {
         self.inner.lock().failed.forget(id);
     }
 
+    /// Reads the version of the repository's record, which reveals a database that has lost it.
+    pub(super) fn refresh_record_version(&self, id: RepositoryId) -> io::Result<()> {
+        let _guard = self.reading_record.lock();
+        let text = contents_if_readable(std::fs::read(self.layout.record(id)))?;
+        let record = text.and_then(|text| serde_json::from_slice::<RepositoryRecord>(&text).ok());
+        // The first version is never ahead, so a new repository needs no further comparison.
+        let version = record.map(|record| record.version).filter(|version| *version > 1);
+        let version = version.unwrap_or(0);
+        let mut inner = self.inner.lock();
+        if inner.entries.get(&id).is_some_and(|entry| entry.record_version != version) {
+            inner.update_entry(id, |entry| entry.record_version = version);
+        }
+        Ok(())
+    }
+
     /// Returns entries with a generation above `since`, ordered by repository ID and starting after
     /// `after`.
     pub(super) fn page(
@@ -330,6 +352,7 @@ impl Inventory {
                 changed: entry.changed,
                 bytes: entry.bytes,
                 version: entry.version,
+                record_version: entry.record_version,
             });
         }
         page

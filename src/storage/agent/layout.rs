@@ -4,19 +4,21 @@
 //! ROOT/fleet.json                       fleet, fileserver, root ID and format
 //! ROOT/agent.lock                       locked (flock) by the running agent
 //! ROOT/trusted-keys.json                trusted components, as last sent by the controller
-//! ROOT/branch-rules.json                newest branch rules, for rebuilding the database
+//! ROOT/policy.json                      the fleet description, for rebuilding the database
 //! ROOT/corrupt-files.json               shared files that were found corrupt
 //! ROOT/repositories/ab/cd/<id>.git      replica; ab and cd are the ID's two low bytes in hex
 //! ROOT/repositories/ab/cd/<id>.json     identity, for rebuilding the database from disk
 //! ROOT/repositories/ab/cd/<id>.seen     fingerprint after the agent's last write
 //! ROOT/repositories/ab/cd/<id>.lock     locked (flock) by writers and their git processes
-//! ROOT/repositories/ab/cd/<id>.removal  latest removal or undelete
+//! ROOT/repositories/ab/cd/<id>.record   the repository's signed record, for a rebuild
+//! ROOT/repositories/ab/cd/<id>.removal  latest removal or undelete, from earlier releases
 //! ROOT/bases/<base>/                    cached base: links that forks share, and their record
 //! ROOT/bases/<base>/top-ups/<hash>/     cached pack of what a set of tips adds to that base
 //! ROOT/staging/base-<number>            entry of that cache while it is added or removed
 //! ROOT/staging/<id>-fork.git            running fork
 //! ROOT/staging/<id>-copy.git            running or resumable transfer
 //! ROOT/staging/<id>-base-copy.git       the base that such a transfer is downloading
+//! ROOT/staging/<id>-backup-copy.git     packs of a backup, until a salvage has used them
 //! ROOT/staging/<id>-<ingest>-push       objects of a push that is not yet prepared
 //! ROOT/staging/merge-<random>           objects of a merge that the content API is building
 //! ROOT/staging/archive-<random>         repository without refs, for an archive of that API
@@ -67,9 +69,9 @@ impl RootLayout {
         self.root.join("trusted-keys.json")
     }
 
-    /// The file that holds a copy of the fleet's branch rules.
-    pub fn branch_rules_file(&self) -> PathBuf {
-        self.root.join("branch-rules.json")
+    /// The file that holds a copy of the fleet description.
+    pub fn description_file(&self) -> PathBuf {
+        self.root.join("policy.json")
     }
 
     /// The file that lists the shared files that were found corrupt.
@@ -134,7 +136,11 @@ impl RootLayout {
         sharded_path(&self.repositories(), id, "json")
     }
 
-    /// The file that records the latest removal or undelete of a repository.
+    pub fn record(&self, id: RepositoryId) -> PathBuf {
+        sharded_path(&self.repositories(), id, "record")
+    }
+
+    /// The file in which earlier releases recorded the latest removal or undelete.
     pub fn removal_marker(&self, id: RepositoryId) -> PathBuf {
         sharded_path(&self.repositories(), id, "removal")
     }

@@ -6,6 +6,7 @@
 mod ballast;
 mod base;
 mod capacity;
+mod description;
 mod disk;
 mod errors;
 mod file_checksums;
@@ -19,7 +20,6 @@ mod state;
 mod admission;
 mod auth;
 mod bandwidth;
-mod branch_rules;
 mod content;
 mod durable;
 mod fencing;
@@ -371,7 +371,7 @@ fn build_state(
     let clients = vec![response_permits.clone(), open_pushes.clone()];
     Arc::new(AgentState {
         authorizer: Authorizer::new(store.fleet.clone(), store.fileserver.clone(), trusted_keys),
-        branch_rules: branch_rules::BranchRulesFile::open(&store.layout),
+        description: description::DescriptionFile::open(&store.layout),
         epochs,
         store,
         monitor: StatusMonitor::new(owner),

@@ -2,7 +2,7 @@
 
 use crate::admission::Admission;
 use crate::auth::Authorizer;
-use crate::branch_rules::BranchRulesFile;
+use crate::description::DescriptionFile;
 use crate::fencing::EpochRegistry;
 use crate::operation_log::OperationLog;
 use crate::push_sessions::PushSessions;
@@ -25,7 +25,7 @@ use trued_runtime::shutdown::Shutdown;
 pub(crate) struct AgentState {
     pub(crate) store: Arc<ReplicaStore>,
     pub(crate) authorizer: Authorizer,
-    pub(crate) branch_rules: BranchRulesFile,
+    pub(crate) description: DescriptionFile,
     pub(crate) epochs: Arc<EpochRegistry>,
     pub(crate) monitor: Arc<StatusMonitor>,
     pub(crate) readiness: Mutex<Readiness>,
@@ -73,7 +73,7 @@ impl AgentState {
             saturation,
             traffic,
             quotas_digest: self.admission.quotas_digest(),
-            branch_rules_version: self.branch_rules.version(),
+            description_digest: self.description.digest(),
             catching_up: self.waiting_for().is_some(),
         };
         self.monitor.status(&self.store, server)

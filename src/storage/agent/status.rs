@@ -46,7 +46,7 @@ pub(super) struct ServerStatus {
     pub(super) saturation: Option<String>,
     pub(super) traffic: TrafficStatus,
     pub(super) quotas_digest: String,
-    pub(super) branch_rules_version: i64,
+    pub(super) description_digest: Option<String>,
     pub(super) catching_up: bool,
 }
 
@@ -116,7 +116,7 @@ impl StatusMonitor {
             components_digest: server.components.digest,
             components_version: server.components.version,
             quotas_digest: server.quotas_digest,
-            branch_rules_version: server.branch_rules_version,
+            description_digest: server.description_digest.clone(),
             public_key: store.peers.identity().public_key(),
             locks_removed: store.inventory.locks_removed(),
             bytes_per_second: store.bandwidth.bytes_per_second(),

@@ -18,10 +18,10 @@ mod peer;
 mod prune;
 mod push;
 mod quarantine;
+pub(crate) mod record;
 mod ref_backups;
 pub(crate) mod ref_check;
 mod ref_writer;
-pub(crate) mod removal_marker;
 mod repack;
 mod replica_dir;
 mod replicate;
@@ -52,7 +52,7 @@ pub use self::repack::geometric::{has_too_many_packs, merge_small_packs};
 pub use self::repack::repack;
 pub use self::replicate::replicate;
 pub use self::resync::resync;
-pub use self::salvage::salvage;
+pub use self::salvage::{add_backup_pack, salvage};
 pub use self::scrub::{routine_scrub, scrub};
 pub(crate) use self::shared_files::has_corrupt_shared_file;
 pub use self::small_copy::SmallCopies;
@@ -132,6 +132,16 @@ pub async fn highest_repository_id(store: &ReplicaStore) -> Result<RepositoryId,
 pub async fn list_refs(store: &ReplicaStore, id: RepositoryId) -> Result<Vec<u8>, RpcError> {
     let replica = replica_dir::open(store, id).await?;
     disk::blocking(move || Ok(RefSnapshot::read(&replica.path, replica.format)?.to_text())).await
+}
+
+/// Like [`list_refs`], but omits damaged refs instead of failing.
+pub async fn list_readable_refs(
+    store: &ReplicaStore,
+    id: RepositoryId,
+) -> Result<Vec<u8>, RpcError> {
+    let replica = replica_dir::open(store, id).await?;
+    disk::blocking(move || Ok(RefSnapshot::read_remains(&replica.path, replica.format)?.to_text()))
+        .await
 }
 
 /// Returns the response to a [`RefSelection`].

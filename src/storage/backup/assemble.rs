@@ -3,7 +3,7 @@
 //! `git index-pack` recomputes every object ID, and `git rev-list` checks connectivity. As in an
 //! import, malformed objects are accepted, because old histories contain them.
 
-use crate::{BackupError, PointId, RepositoryBackup};
+use crate::{BackupError, Manifest, PointId, RepositoryBackup};
 use futures::TryStreamExt as _;
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt as _;
@@ -20,6 +20,7 @@ use trued_model::fleet::ObjectFormat;
 use trued_model::humanize::error_chain;
 use trued_object_store::lfs::{LfsObject, LfsOid};
 use trued_object_store::{Digest, StoreError};
+use trued_runtime::body::ByteStream;
 
 /// Limits each git process. Callers detect a hang sooner from the lack of progress.
 const GIT_TIMEOUT: Duration = Duration::from_hours(12);
@@ -41,7 +42,7 @@ impl RepositoryBackup {
     /// caller deletes the directory.
     ///
     /// # Errors
-    /// Only [`BackupError::Corrupt`] means that the backup is damaged.
+    /// Only an [unusable](BackupError::is_unusable) object is the fault of the backup.
     pub async fn assemble(
         &self,
         git: &Git,
@@ -54,7 +55,7 @@ impl RepositoryBackup {
 
     /// Lists the LFS objects of `point` without reading them.
     pub async fn point_lfs(&self, point: PointId) -> Result<PointLfs, BackupError> {
-        let purged = self.lfs().list().await?.purged;
+        let purged = self.purged_lfs().await?;
         let mut lfs = PointLfs::default();
         for ancestor in self.ancestry(point).await? {
             lfs.objects.extend(ancestor.lfs.iter().map(|object| (*object, ancestor.id)));
@@ -66,7 +67,7 @@ impl RepositoryBackup {
         Ok(lfs)
     }
 
-    /// Verifies the LFS objects that `point` has. Ignores [`crate::Manifest::missing_lfs`].
+    /// Verifies the LFS objects that `point` has. Ignores [`Manifest::missing_lfs`].
     ///
     /// # Errors
     /// Returns [`BackupError::Corrupt`] for the oldest damaged object.
@@ -96,7 +97,7 @@ impl RepositoryBackup {
     /// Like [`Self::assemble`], but does not verify LFS objects.
     ///
     /// # Errors
-    /// Only [`BackupError::Corrupt`] means that the backup is damaged.
+    /// Only an [unusable](BackupError::is_unusable) object is the fault of the backup.
     pub async fn assemble_git(
         &self,
         git: &Git,
@@ -128,6 +129,14 @@ impl RepositoryBackup {
 
         let process = spawn(git, directory, "rev-list --objects --quiet --stdin")?;
         self.finish(process, tips.as_bytes(), point).await
+    }
+
+    /// Streams a point's pack, if it has one. The stream fails before its end if it is corrupt.
+    pub async fn pack(&self, manifest: &Manifest) -> Result<Option<ByteStream>, BackupError> {
+        let Some(digest) = manifest.pack else { return Ok(None) };
+        let key = self.point_key(manifest.id, "pack");
+        let body = self.download(&key, digest).await;
+        body.map(Some).map_err(|error| BackupError::reading(manifest.id, &key, error))
     }
 
     /// Streams a pack to git. Reads it to the end even if git exits, to check its hash.

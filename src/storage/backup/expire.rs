@@ -1,7 +1,7 @@
 //! Deletes chains and unneeded data. An interrupted deletion never leaves a manifest whose data is
 //! gone, and can be repeated.
 
-use crate::{BackupError, ListedPoint, RepositoryBackup};
+use crate::{BackupError, ListedPoint, RepositoryBackup, if_usable};
 use std::collections::HashSet;
 use trued_model::{ByteSize, Timestamp};
 
@@ -47,11 +47,9 @@ impl RepositoryBackup {
 
     /// Returns `None` if the point's manifest is corrupt.
     async fn name_at(&self, point: &ListedPoint) -> Result<Option<String>, BackupError> {
-        match self.manifest(point.id).await {
-            Ok(manifest) => Ok(Some(manifest.info.name)),
-            Err(BackupError::Corrupt { .. }) => Ok(None),
-            Err(error) => Err(error),
-        }
+        // Unsigned chains expire too, and a forged name affects only the unsigned index.
+        let backup = self.clone().allowing_unauthenticated(true);
+        Ok(if_usable(backup.manifest(point.id).await)?.map(|manifest| manifest.info.name))
     }
 
     /// Deletes incomplete points that were started before `before`. Returns their size.
@@ -67,14 +65,14 @@ impl RepositoryBackup {
         Ok(bytes)
     }
 
-    /// Deletes the LFS objects and the removal marker if no point remains. Returns their size.
+    /// Deletes everything else if no point remains. Returns the size of the LFS objects.
     /// Call it only for a removed repository: a live one may have no other copy.
     pub async fn delete_remains(&self) -> Result<ByteSize, BackupError> {
         if !self.points().await?.is_empty() {
             return Ok(ByteSize::ZERO);
         }
         let bytes = self.store.delete_prefix(&self.key("lfs")).await?;
-        self.set_removed(false).await?;
+        self.delete_record().await?;
         Ok(bytes)
     }
 }

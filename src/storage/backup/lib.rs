@@ -8,10 +8,16 @@
 //! backups/FLEET/ID/points/CHAIN/TIME-vVERSION.refs      HEAD and all refs
 //! backups/FLEET/ID/points/CHAIN/TIME-vVERSION.manifest  written last; completes the point
 //! backups/FLEET/ID/lfs/OID                              shared by the repository's chains
-//! backups/FLEET/ID/lfs/OID.purged                       replaces an object that was purged
+//! backups/FLEET/ID/purged-lfs                           the LFS objects that were purged
+//! backups/FLEET/ID/record                               labels and other settings
 //! backups/FLEET/ID/removed                              exists while the repository is removed
+//! backups/FLEET/description                             the fleet's policy
+//! backups/FLEET/identity/TIME                           identifies the store to its fleet
 //! backup-names/SHA256_OF_NAME/FLEET/ID                  finds repositories by name
 //! ```
+//!
+//! The store is not trusted. Packs, ref lists and LFS objects are named by hash in a manifest, and
+//! the name index is only a hint. Everything else is signed with the recovery key.
 //!
 //! The backup may have the last copy of an LFS object, so only a purge or the end of the repository
 //! deletes one. Every point lists all stored objects, whatever the live store has.
@@ -19,28 +25,38 @@
 //! At most one process may write to or delete from a repository's backup at a time.
 
 mod assemble;
+pub mod description;
 mod expire;
+mod identity;
 mod manifest;
+mod record;
 #[cfg(test)]
 mod tests;
 mod write;
 
 pub use assemble::PointLfs;
+pub use identity::IdentityMarkers;
 pub use manifest::{Manifest, PointId, RepositoryInfo};
 pub use write::NewPoint;
 
 use futures::{StreamExt as _, TryStreamExt as _};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 use trued_git::refs::RefSnapshot;
 use trued_model::ByteSize;
+use trued_model::Timestamp;
 use trued_model::id::RepositoryId;
 use trued_object_store::lfs::{LfsDirectory, LfsObject, LfsOid};
 use trued_object_store::{Digest, Store, StoreError, verify};
 use trued_runtime::body::ByteStream;
+use trued_runtime::clock;
+use trued_runtime::recovery_key::{Opened, Purpose, RecoveryKeys, SignError, Unauthentic};
 
 /// Limits the size of a manifest or a ref list. Allows several million refs or LFS objects.
 const MAX_METADATA_SIZE: ByteSize = ByteSize::mib(512);
+/// How far in the future a point may be dated without having to prove it.
+const MAX_CLOCK_SKEW: Duration = Duration::from_mins(10);
 
 /// Why a backup operation failed.
 #[derive(Debug, thiserror::Error)]
@@ -54,6 +70,21 @@ pub enum BackupError {
         /// Names the object and the fault.
         reason: String,
     },
+    /// An object is unsigned, or signed with another key. It may be intact.
+    #[error(
+        "cannot authenticate {key}: {reason}; set recovery.key_file to the key of the fleet that \
+         wrote it, or restore with --allow-unauthenticated if you trust the store"
+    )]
+    Unauthentic { key: String, reason: Unauthentic },
+    /// An object that belongs to no point was changed, deleted or replaced by an older one.
+    #[error(
+        "{key} is damaged, missing or outdated; to restore without it, delete it and pass \
+         --allow-unauthenticated"
+    )]
+    Altered { key: String },
+    /// This process lacks the fleet's recovery key.
+    #[error(transparent)]
+    Sign(#[from] SignError),
     /// A store or a source stream failed. This says nothing about the backup.
     #[error(transparent)]
     Store(#[from] StoreError),
@@ -63,6 +94,14 @@ pub enum BackupError {
 }
 
 impl BackupError {
+    /// Whether the store responded, but with data that must not be used.
+    pub const fn is_unusable(&self) -> bool {
+        match self {
+            Self::Corrupt { .. } | Self::Unauthentic { .. } | Self::Altered { .. } => true,
+            Self::Sign(_) | Self::Store(_) | Self::Local(_) => false,
+        }
+    }
+
     /// Classifies an error from reading `key`, which `point` needs.
     fn reading(point: PointId, key: &str, error: StoreError) -> Self {
         match error {
@@ -70,6 +109,14 @@ impl BackupError {
             StoreError::Mismatch(why) => Self::Corrupt { point, reason: format!("{key}: {why}") },
             other => Self::Store(other),
         }
+    }
+}
+
+/// Turns an [unusable](BackupError::is_unusable) object into `None`.
+pub fn if_usable<T>(read: Result<T, BackupError>) -> Result<Option<T>, BackupError> {
+    match read {
+        Err(error) if error.is_unusable() => Ok(None),
+        other => other.map(Some),
     }
 }
 
@@ -111,14 +158,14 @@ pub async fn indexed(store: &Store, fleet: &str) -> Result<BTreeSet<RepositoryId
     Ok(ids)
 }
 
-/// Returns the repositories of all fleets that were backed up under `name`. Some may have another
-/// name now, or no points left.
-pub async fn find(store: &Store, name: &str) -> Result<Vec<RepositoryBackup>, BackupError> {
+/// Returns the fleet and the ID of each repository that the index lists under `name`. Some may have
+/// another name now, or no points left. The index is unsigned; see [`RepositoryBackup::was_named`].
+pub async fn find(store: &Store, name: &str) -> Result<Vec<(String, RepositoryId)>, BackupError> {
     let mut keys: Vec<String> =
         store.list(&name_prefix(name)).map_ok(|object| object.key).try_collect().await?;
     keys.sort();
     let entries = keys.iter().filter_map(|key| parse_name_key(key));
-    Ok(entries.map(|(fleet, id)| RepositoryBackup::new(store.clone(), fleet, id)).collect())
+    Ok(entries.map(|(fleet, id)| (fleet.to_owned(), id)).collect())
 }
 
 /// Returns the fleet and the ID at the end of a key in the name index.
@@ -136,6 +183,8 @@ fn name_prefix(name: &str) -> String {
 #[derive(Clone)]
 pub struct RepositoryBackup {
     store: Store,
+    keys: RecoveryKeys,
+    allows_unauthenticated: bool,
     /// ID of the fleet that wrote the backups.
     pub fleet: String,
     /// The repository's ID in that fleet.
@@ -145,8 +194,15 @@ pub struct RepositoryBackup {
 
 impl RepositoryBackup {
     /// Addresses a repository's backups without contacting the store.
-    pub fn new(store: Store, fleet: &str, id: RepositoryId) -> Self {
-        Self { store, fleet: fleet.to_owned(), id, progress: Arc::new(|_| ()) }
+    pub fn new(store: Store, keys: RecoveryKeys, fleet: &str, id: RepositoryId) -> Self {
+        let fleet = fleet.to_owned();
+        Self { store, keys, allows_unauthenticated: false, fleet, id, progress: Arc::new(|_| ()) }
+    }
+
+    /// Sets whether to read objects that are unsigned or signed with an unknown key. Only an
+    /// operator may decide to restore those.
+    pub fn allowing_unauthenticated(self, allows_unauthenticated: bool) -> Self {
+        Self { allows_unauthenticated, ..self }
     }
 
     /// Calls `progress` whenever an operation advances, with the bytes transferred since the
@@ -155,7 +211,8 @@ impl RepositoryBackup {
         Self { progress: Arc::new(progress), ..self }
     }
 
-    /// Lists the points of all chains, oldest first.
+    /// Lists the points of all chains, oldest first. Omits unusable points that are dated in the
+    /// future: they would remain the newest, and every later point would be dated after them.
     pub async fn points(&self) -> Result<Vec<ListedPoint>, BackupError> {
         let prefix = self.key("points");
         let mut objects = self.store.list(&prefix);
@@ -172,25 +229,102 @@ impl RepositoryBackup {
             point.complete |= kind == "manifest";
             point.bytes += object.size;
         }
-        Ok(points.into_values().collect())
+
+        let latest = clock::now() + MAX_CLOCK_SKEW;
+        let mut listed = Vec::new();
+        for (id, point) in points {
+            if id.created_at <= latest || if_usable(self.manifest(id).await)?.is_some() {
+                listed.push(point);
+            } else {
+                let key = self.point_key(id, "manifest");
+                tracing::warn!(
+                    key,
+                    "ignoring an unusable backup point that is dated in the future"
+                );
+            }
+        }
+        Ok(listed)
+    }
+
+    /// Returns whether the store lists the manifest of the chain's full point.
+    pub async fn has_full_point(&self, chain: Timestamp) -> Result<bool, BackupError> {
+        let directory = self.key(&format!("points/{}", chain.as_millis()));
+        let full_point = format!("{directory}/{}-v", chain.as_millis());
+        let mut objects = self.store.list(&directory);
+        while let Some(object) = objects.try_next().await? {
+            let file = object.key.strip_prefix(&full_point).and_then(|rest| rest.split_once('.'));
+            if matches!(file, Some((_, "manifest"))) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Reads and checks a point's manifest.
     ///
     /// # Errors
-    /// Returns [`BackupError::Corrupt`] if it is missing, damaged or belongs to another key.
+    /// Returns [`BackupError::Corrupt`] if it is missing, damaged, forged or moved, and
+    /// [`BackupError::Unauthentic`] if the keys cannot tell.
     pub async fn manifest(&self, point: PointId) -> Result<Manifest, BackupError> {
+        let key = self.point_key(point, "manifest");
+        let corrupt = |reason: &str| {
+            BackupError::reading(point, &key, StoreError::Mismatch(reason.to_owned()))
+        };
+        let opened = self.open_manifest(point).await?;
+        let manifest = match opened.accept(self.allows_unauthenticated) {
+            Ok(manifest) => manifest,
+            Err(forged @ Unauthentic::Forged) => return Err(corrupt(&forged.to_string())),
+            Err(reason) => return Err(BackupError::Unauthentic { key, reason }),
+        };
+        if manifest.fleet != self.fleet || manifest.repository != self.id || manifest.id != point {
+            return Err(corrupt("it describes another point"));
+        }
+        manifest.validate().map_err(corrupt)?;
+        Ok(manifest)
+    }
+
+    /// Returns whether the point's manifest stays authentic if all earlier keys are deleted.
+    pub async fn is_signed_with_current_key(&self, point: PointId) -> Result<bool, BackupError> {
+        let current = self.keys.signing_key()?;
+        let opened = self.open_manifest(point).await?;
+        Ok(matches!(opened, Opened::Authentic { key, .. } if key == current))
+    }
+
+    async fn open_manifest(&self, point: PointId) -> Result<Opened<Manifest>, BackupError> {
         let key = self.point_key(point, "manifest");
         let stored = self.store.read(&key, MAX_METADATA_SIZE).await;
         (self.progress)(0);
 
         let reading_error = |error| BackupError::reading(point, &key, error);
-        let manifest = stored.and_then(|bytes| Manifest::decode(&bytes)).map_err(reading_error)?;
-        if manifest.fleet != self.fleet || manifest.repository != self.id || manifest.id != point {
-            let mismatch = StoreError::Mismatch("it describes another point".to_owned());
-            return Err(reading_error(mismatch));
+        let corrupt = |reason: &str| reading_error(StoreError::Mismatch(reason.to_owned()));
+        let stored = stored.map_err(reading_error)?;
+        let document = manifest::without_hash(&stored).map_err(corrupt)?;
+        let opened = self.keys.open(Purpose::Manifest, &key, document);
+        opened.map_err(|error| corrupt(&error.to_string()))
+    }
+
+    /// Returns the newest usable manifest among `points`, which are ordered by time.
+    pub async fn newest_manifest(
+        &self,
+        points: &[ListedPoint],
+    ) -> Result<Option<Manifest>, BackupError> {
+        for point in points.iter().rev().filter(|point| point.complete) {
+            if let Some(manifest) = if_usable(self.manifest(point.id).await)? {
+                return Ok(Some(manifest));
+            }
         }
-        Ok(manifest)
+        Ok(None)
+    }
+
+    /// Returns whether a usable manifest has `name`.
+    pub async fn was_named(&self, name: &str) -> Result<bool, BackupError> {
+        for point in self.points().await? {
+            let manifest = if_usable(self.manifest(point.id).await)?;
+            if manifest.is_some_and(|manifest| manifest.info.name == name) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Reads the manifests that `point` needs, from the chain's full point up to its own.
@@ -238,20 +372,6 @@ impl RepositoryBackup {
     /// Returns whether the store has LFS objects of the repository.
     pub async fn has_lfs_objects(&self) -> Result<bool, BackupError> {
         Ok(self.store.list(&self.key("lfs")).try_next().await?.is_some())
-    }
-
-    /// Returns whether the repository is marked as removed.
-    pub async fn is_removed(&self) -> Result<bool, BackupError> {
-        Ok(self.store.size(&self.key("removed")).await?.is_some())
-    }
-
-    /// Sets or clears the removal marker. Idempotent.
-    pub async fn set_removed(&self, removed: bool) -> Result<(), BackupError> {
-        let key = self.key("removed");
-        if removed {
-            return Ok(self.store.put(&key, "removed\n".into()).await?);
-        }
-        Ok(self.store.delete(&key).await?)
     }
 
     /// Reads an LFS object to its end, which verifies it.

@@ -1,5 +1,6 @@
 //! Point IDs and manifests. A stored manifest is a line with the SHA-256 hash of the remainder,
-//! followed by JSON. It lists only what its point adds, so its size does not grow with the chain.
+//! followed by signed JSON. The hash reveals damage to a reader without the key. A manifest lists
+//! only what its point adds, so its size does not grow with the chain.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -8,8 +9,8 @@ use trued_model::fleet::ObjectFormat;
 use trued_model::id::RepositoryId;
 use trued_model::labels::Labels;
 use trued_model::{ByteSize, Timestamp};
+use trued_object_store::Digest;
 use trued_object_store::lfs::{LfsObject, LfsOid};
-use trued_object_store::{Digest, StoreError};
 
 /// The version of the format that this crate reads and writes.
 pub(crate) const FORMAT: u32 = 1;
@@ -64,7 +65,7 @@ impl From<PointId> for String {
     }
 }
 
-/// The settings that a restore applies to a repository. Never contains credentials.
+/// A repository's settings at the time of a point. Its record has the current ones.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RepositoryInfo {
     /// The repository's name at the time of the backup.
@@ -87,6 +88,8 @@ pub struct Manifest {
     /// The point that this one builds on, or `None` for a full point.
     pub parent: Option<PointId>,
     pub info: RepositoryInfo,
+    /// Version of the repository's stored record, if it had one.
+    pub record_version: Option<i64>,
     /// Digest of the ref list.
     pub refs: Digest,
     /// Digest of the pack, or `None` if the point adds no Git objects.
@@ -105,28 +108,26 @@ pub struct Manifest {
 }
 
 impl Manifest {
-    pub(crate) fn encode(&self) -> serde_json::Result<Vec<u8>> {
-        let json = serde_json::to_string(self)? + "\n";
-        Ok(format!("{}\n{json}", Digest::of(json.as_bytes()).sha256).into_bytes())
-    }
-
-    pub(crate) fn decode(stored: &[u8]) -> Result<Self, StoreError> {
-        let invalid = |reason: &str| StoreError::Mismatch(reason.to_owned());
-        let (hash, json) =
-            stored.split_at_checked(HASH_LINE_LEN).ok_or_else(|| invalid("it is truncated"))?;
-        if hash != format!("{}\n", Digest::of(json).sha256).as_bytes() {
-            return Err(invalid("its content does not match its hash"));
-        }
-
-        let manifest: Self =
-            serde_json::from_slice(json).map_err(|error| invalid(&error.to_string()))?;
-        if manifest.format != FORMAT {
-            return Err(invalid("another version of trued wrote it in an unsupported format"));
+    pub(crate) fn validate(&self) -> Result<(), &'static str> {
+        if self.format != FORMAT {
+            return Err("another version of trued wrote it in an unsupported format");
         }
         // A parent that is not older could form a cycle.
-        if manifest.parent.is_some_and(|parent| parent >= manifest.id) {
-            return Err(invalid("it is not newer than its parent"));
+        if self.parent.is_some_and(|parent| parent >= self.id) {
+            return Err("it is not newer than its parent");
         }
-        Ok(manifest)
+        Ok(())
     }
+}
+
+pub(crate) fn with_hash(document: &str) -> String {
+    format!("{}\n{document}", Digest::of(document.as_bytes()).sha256)
+}
+
+pub(crate) fn without_hash(stored: &[u8]) -> Result<&[u8], &'static str> {
+    let (hash, document) = stored.split_at_checked(HASH_LINE_LEN).ok_or("it is truncated")?;
+    if hash != format!("{}\n", Digest::of(document).sha256).as_bytes() {
+        return Err("its content does not match its hash");
+    }
+    Ok(document)
 }

@@ -1,5 +1,7 @@
 //! Tests of writing, verifying and expiring points in a directory store.
 
+mod forgery;
+
 use super::*;
 use std::fs;
 use std::path::PathBuf;
@@ -34,7 +36,7 @@ impl Fixture {
         let fixture = Self {
             git: Git::find(directory.path()).unwrap(),
             live: LfsStore::new(store.clone(), "fleet"),
-            backup: RepositoryBackup::new(store, "fleet", ID),
+            backup: RepositoryBackup::new(store, RecoveryKeys::from_secret([1; 32]), "fleet", ID),
             directory,
         };
         fixture.run("init -q --bare --template= --object-format=sha1", "");
@@ -215,7 +217,7 @@ async fn a_purged_lfs_object_is_neither_restored_nor_backed_up_again() {
     let secret = fixture.add_lfs("secret").await;
     let kept = fixture.add_lfs("kept").await;
     let old = fixture.write(None, &tip, true).await;
-    backup.lfs().purge(secret.oid).await.unwrap();
+    backup.purge_lfs([secret.oid].into()).await.unwrap();
     assert_eq!(fixture.corrupt_point(&old).await, None);
     assert_eq!(backup.point_lfs(old.id).await.unwrap().objects, [(kept, old.id)]);
 

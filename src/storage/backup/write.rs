@@ -1,6 +1,6 @@
 //! Writes a point. The manifest comes last, so an interrupted write leaves no usable point.
 
-use crate::manifest::FORMAT;
+use crate::manifest::{FORMAT, with_hash};
 use crate::{BackupError, Manifest, PointId, RepositoryBackup, RepositoryInfo};
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -9,6 +9,7 @@ use trued_model::{ByteSize, Timestamp};
 use trued_object_store::Digest;
 use trued_object_store::lfs::{LfsCondition, LfsDirectory, LfsObject, LfsOid};
 use trued_runtime::body::ByteStream;
+use trued_runtime::recovery_key::Purpose;
 
 /// The content of a point that is about to be written.
 pub struct NewPoint<'a> {
@@ -94,6 +95,7 @@ impl RepositoryBackup {
             id,
             parent: parent.map(|parent| parent.id),
             info,
+            record_version: self.record_version().await?,
             refs: refs_digest,
             pack,
             lfs: added_lfs,
@@ -102,8 +104,9 @@ impl RepositoryBackup {
             base_bytes: parent.map_or(bytes, |parent| parent.base_bytes),
             increment_bytes: parent.map_or(ByteSize::ZERO, |parent| parent.increment_bytes + bytes),
         };
-        let encoded = manifest.encode().map_err(|error| BackupError::Local(error.to_string()))?;
-        self.store.create(&self.point_key(id, "manifest"), encoded.into()).await?;
+        let key = self.point_key(id, "manifest");
+        let document = self.keys.sign(Purpose::Manifest, &key, &manifest)?;
+        self.store.create(&key, with_hash(&document).into()).await?;
         Ok(manifest)
     }
 
@@ -118,7 +121,8 @@ impl RepositoryBackup {
         wanted.extend(stored.sizes.keys());
         // Deleting a corrupt object does not make the repository whole.
         wanted.extend(parent.iter().flat_map(|parent| &parent.missing_lfs));
-        wanted.retain(|oid| !stored.purged.contains(oid));
+        let purged = self.purged_lfs().await?;
+        wanted.retain(|oid| !purged.contains(oid));
 
         if let Some(parent) = parent
             && !wanted.is_empty()

@@ -83,6 +83,22 @@ impl RefSnapshot {
         Ok(Self { head, list })
     }
 
+    /// Reads what remains of damaged refs, which only a checksum can confirm. Skips each damaged
+    /// file and line, and replaces a damaged HEAD with `refs/heads/main`. Blocks.
+    ///
+    /// # Errors
+    /// Returns `Busy` for a transient error.
+    pub fn read_remains(repository: &Path, format: ObjectFormat) -> Result<Self, RpcError> {
+        let head = skip_damage(read_head(repository, format).map(Some))?
+            .unwrap_or_else(|| RefTarget::Symbolic("refs/heads/main".to_owned()));
+        let packed = PackedRefs::open(repository, format).and_then(|file| file.read_valid_lines());
+        let mut all: RefMap = skip_damage(packed)?.into_iter().collect();
+        let directory = repository.join("refs");
+        let mut prefix = b"refs/".to_vec();
+        skip_damage(read_loose_refs(&directory, &mut prefix, &mut all, format, skip_damage))?;
+        Ok(Self { head, list: all.into_iter().collect() })
+    }
+
     /// Parses the text format. Validates every name and target to prevent path traversal.
     pub fn parse(text: &[u8], format: ObjectFormat) -> Result<Self, RefListError> {
         let body = text
@@ -231,8 +247,16 @@ fn read_head(repository: &Path, format: ObjectFormat) -> Result<RefTarget, RpcEr
 
 fn read_loose(repository: &Path, format: ObjectFormat) -> Result<RefMap, RpcError> {
     let mut loose = RefMap::new();
-    read_loose_refs(&repository.join("refs"), &mut b"refs/".to_vec(), &mut loose, format)?;
+    let mut prefix = b"refs/".to_vec();
+    read_loose_refs(&repository.join("refs"), &mut prefix, &mut loose, format, |read| read)?;
     Ok(loose)
+}
+
+fn skip_damage<T: Default>(read: Result<T, RpcError>) -> Result<T, RpcError> {
+    match read {
+        Err(error) if error.code == RpcErrorCode::Corrupt => Ok(T::default()),
+        read => read,
+    }
 }
 
 fn corrupt_error(message: String) -> RpcError {
@@ -243,12 +267,14 @@ fn unreadable_error(path: &Path, error: &io::Error) -> RpcError {
     read_error(&format!("cannot read {}", path.display()), error)
 }
 
-/// Recursively adds the loose refs under `directory`, whose ref name prefix is `prefix`.
+/// Recursively adds the loose refs under `directory`, whose ref name prefix is `prefix`. `check`
+/// decides whether the failure to read an entry is an error.
 fn read_loose_refs(
     directory: &Path,
     prefix: &mut Vec<u8>,
     into: &mut RefMap,
     format: ObjectFormat,
+    check: fn(Result<(), RpcError>) -> Result<(), RpcError>,
 ) -> Result<(), RpcError> {
     let entries = match fs::read_dir(directory) {
         Ok(entries) => entries,
@@ -273,9 +299,9 @@ fn read_loose_refs(
         let kind = entry.file_type().map_err(|error| unreadable_error(directory, &error))?;
         if kind.is_dir() {
             prefix.push(b'/');
-            read_loose_refs(&entry.path(), prefix, into, format)?;
+            check(read_loose_refs(&entry.path(), prefix, into, format, check))?;
         } else {
-            add_loose(&entry.path(), prefix, into, format)?;
+            check(add_loose(&entry.path(), prefix, into, format))?;
         }
         prefix.truncate(length);
     }

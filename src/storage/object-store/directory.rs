@@ -13,11 +13,15 @@ use std::os::unix::fs::{
     DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _,
 };
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 use tokio::io::AsyncWriteExt as _;
+use trued_model::Timestamp;
 
 /// A deletion removes the directories that it empties, and may do so just after a writer created
 /// them. The writer then starts again, at most this often.
 const MAX_RESTARTS: u32 = 8;
+/// A staged file this old has no writer: every upload times out far sooner.
+const ABANDONED_AFTER: Duration = Duration::from_hours(24);
 /// The mode bit that lets the group write.
 const GROUP_WRITABLE: u32 = 0o020;
 
@@ -61,6 +65,21 @@ impl Directory {
             return Ok(());
         }
         Err(StoreError::Unavailable(format!("{} was replaced", self.root.display())))
+    }
+
+    /// Returns the highest ancestor of the root that is on the same device.
+    pub(crate) async fn mount_point(&self) -> Result<PathBuf, StoreError> {
+        let mut path = self.root.clone();
+        let device = self.device;
+        blocking(&self.root, move || {
+            while let Some(parent) = path.parent()
+                && fs::metadata(parent)?.dev() == device
+            {
+                path.pop();
+            }
+            Ok(path)
+        })
+        .await
     }
 
     /// Writes and syncs an object, which appears only if `body` ends without an error.
@@ -114,6 +133,31 @@ impl Directory {
                 Ok(()) => remove_empty_parents(&root, &leftovers),
                 Err(error) if error.kind() == ErrorKind::NotFound => {}
                 Err(error) => return Err(error),
+            }
+            Ok(())
+        })
+        .await
+    }
+
+    /// Deletes the staged files directly below `prefix` that have not been written for a long time.
+    pub(crate) async fn delete_abandoned(
+        &self,
+        prefix: &str,
+        now: Timestamp,
+    ) -> Result<(), StoreError> {
+        let path = self.files.path_to_filesystem(&prefix.into())?;
+        let directory = path.clone();
+        let before_seconds = (now - ABANDONED_AFTER).as_millis() / 1_000;
+        blocking(&path, move || {
+            if !directory.try_exists()? {
+                return Ok(());
+            }
+            for entry in fs::read_dir(directory)? {
+                let entry = entry?;
+                let is_staged = entry.file_name().as_encoded_bytes().contains(&b'#');
+                if is_staged && entry.metadata().is_ok_and(|file| file.mtime() < before_seconds) {
+                    fs::remove_file(entry.path())?;
+                }
             }
             Ok(())
         })

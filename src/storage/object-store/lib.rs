@@ -283,6 +283,14 @@ impl Store {
         self.backend.connect().await
     }
 
+    /// Returns where the filesystem of a directory store is mounted, or `None` for S3.
+    pub async fn mount_point(&self) -> Result<Option<PathBuf>, StoreError> {
+        match self.connect().await? {
+            Connection::Directory(directory) => directory.mount_point().await.map(Some),
+            Connection::S3(_) => Ok(None),
+        }
+    }
+
     /// Writes a small object, replacing any existing one.
     pub async fn put(&self, key: &str, content: Bytes) -> Result<(), StoreError> {
         self.note_write(self.write(key, content, PutMode::Overwrite).await)
@@ -387,6 +395,15 @@ impl Store {
             return Err(StoreError::Mismatch(format!("{key} is larger than {max_bytes} bytes")));
         }
         Ok(object.bytes().await?)
+    }
+
+    /// Returns whether an object exists and has exactly this content.
+    pub async fn has(&self, key: &str, content: &[u8]) -> Result<bool, StoreError> {
+        match self.read(key, ByteSize::from_usize(content.len())).await {
+            Ok(stored) => Ok(stored == content),
+            Err(StoreError::NotFound(_) | StoreError::Mismatch(_)) => Ok(false),
+            Err(error) => Err(error),
+        }
     }
 
     /// Returns an object's total size and its content from `offset`, which must be 0 or

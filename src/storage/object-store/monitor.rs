@@ -19,6 +19,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(20);
 #[derive(Debug, Default)]
 pub(crate) struct StoreHealth {
     problem: Mutex<Option<String>>,
+    content_problem: Mutex<Option<String>>,
     /// Set while the store hangs. Operations then fail at once, because each would otherwise hold
     /// a thread or a request slot that Git traffic needs.
     is_hung: AtomicBool,
@@ -29,8 +30,11 @@ pub(crate) struct StoreHealth {
 
 impl Store {
     /// Probes the store every few seconds until `stop` is cancelled. Without it,
-    /// [`Self::problem`] is always `None`.
-    pub async fn monitor(&self, stop: &CancellationToken) {
+    /// [`Self::problem`] is always `None`. Runs `check_content` after each probe that passes.
+    pub async fn monitor<F>(&self, stop: &CancellationToken, check_content: impl Fn() -> F)
+    where
+        F: Future<Output = Result<(), String>>,
+    {
         let mut ticker = Ticker::immediate(stop);
         while ticker.tick(PROBE_INTERVAL).await {
             let had_problem = self.problem().is_some();
@@ -42,7 +46,19 @@ impl Store {
                 None if had_problem => tracing::info!(store = %self.url, "the store is available"),
                 _ => {}
             }
+
+            if self.problem().is_none() {
+                let check = Box::pin(timeout(PROBE_TIMEOUT, check_content()));
+                let Some(checked) = stop.run_until_cancelled(check).await else { return };
+                *self.health.content_problem.lock() =
+                    checked.unwrap_or_else(|_| Err(self.hang_reason())).err();
+            }
         }
+    }
+
+    /// Returns the error of the last `check_content` of [`Self::monitor`].
+    pub fn content_problem(&self) -> Option<String> {
+        self.health.content_problem.lock().clone()
     }
 
     /// Returns why the last probe could not read from or write to the store.

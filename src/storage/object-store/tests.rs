@@ -176,6 +176,24 @@ async fn deleting_a_prefix_deletes_the_files_of_killed_writers() {
     assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 0);
 }
 
+#[tokio::test]
+async fn only_old_partial_lfs_uploads_are_deleted() {
+    let directory = tempfile::tempdir().unwrap();
+    let store = open(&directory);
+    let objects = crate::lfs::LfsDirectory::new(store.clone(), "a".to_owned());
+    let now = trued_runtime::clock::now();
+    objects.delete_abandoned_uploads(now).await.unwrap();
+    store.put("a/b", "x".into()).await.unwrap();
+    fs::write(directory.path().join("a/c#1"), "half").unwrap();
+    for (hours, expected) in [(1, [true, true]), (25, [true, false])] {
+        objects
+            .delete_abandoned_uploads(now + std::time::Duration::from_hours(hours))
+            .await
+            .unwrap();
+        assert_eq!(["a/b", "a/c#1"].map(|key| directory.path().join(key).exists()), expected);
+    }
+}
+
 /// An S3 bucket with the faults that real servers cannot be made to show. It has no conditional
 /// writes, and its listings are empty.
 #[derive(Default)]

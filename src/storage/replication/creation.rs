@@ -6,7 +6,7 @@
 //!
 //! An [`import`] gets its content from an [`Upload`], which is empty for a first push. Whoever
 //! finds an unfinished import of the name continues it. A [`fork`] gets its content from the
-//! replicas of its source, and nobody continues it.
+//! replicas of its source, and only an admin's adoption continues it.
 //!
 //! Placement rules are evaluated before every choice of fileservers, so they hold from the first
 //! byte.
@@ -16,10 +16,12 @@ pub mod import;
 mod on_push;
 mod quota;
 mod replicas;
+mod turns;
 mod upload;
 
 pub use on_push::{CreateError, CreateRequest};
 pub use quota::CreationQuota;
+pub use turns::{ImportTurn, ImportTurns};
 pub use upload::Upload;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,11 +29,12 @@ use std::sync::Arc;
 
 use trued_db::Database;
 use trued_db::policy::restrictions;
-use trued_db::storage::repositories::Import;
+use trued_db::storage::repositories::{Import, unfinished};
 use trued_model::finding::Deferral;
 use trued_model::fleet::{Fileserver, quorum};
 use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::placement::{NewRepository, Placement, RuleResult};
+use trued_model::record::RepositoryRecord;
 use trued_model::rng::stable_hash;
 use trued_rpc::AgentClient;
 use trued_runtime::clock;
@@ -43,6 +46,7 @@ pub struct RepositoryCreator {
     pub agents: AgentClient,
     /// Limits the creations of each Git user.
     pub quota: CreationQuota,
+    pub turns: ImportTurns,
     pub placement: Arc<dyn Placement>,
 }
 
@@ -53,7 +57,29 @@ impl RepositoryCreator {
         agents: AgentClient,
         placement: Arc<dyn Placement>,
     ) -> Self {
-        Self { database, agents, quota: CreationQuota::new(0), placement }
+        Self {
+            database,
+            agents,
+            quota: CreationQuota::new(0),
+            turns: ImportTurns::default(),
+            placement,
+        }
+    }
+
+    /// Runs `work`, and keeps the creation from being reported as interrupted meanwhile.
+    async fn while_renewing<T>(&self, id: RepositoryId, work: impl Future<Output = T>) -> T {
+        let renewals = async {
+            loop {
+                tokio::time::sleep(unfinished::RENEWAL_INTERVAL).await;
+                if let Err(error) = unfinished::renew(&self.database, id).await {
+                    tracing::warn!(%error, repository.id = %id, "cannot renew a creation");
+                }
+            }
+        };
+        tokio::select! {
+            result = work => result,
+            never = renewals => never,
+        }
     }
 }
 
@@ -108,6 +134,8 @@ pub struct Creation<'a> {
     /// Fileservers that have failed, in this request or an earlier one. They replace no other.
     failed: BTreeSet<FileserverId>,
     rules: Vec<RuleResult>,
+    /// Set if the repository is restored from a backup.
+    record: Option<&'a RepositoryRecord>,
 }
 
 impl<'a> Creation<'a> {
@@ -119,8 +147,15 @@ impl<'a> Creation<'a> {
     ) -> Result<Self, PlacementError> {
         let eligible = fleet.iter().collect();
         let failed = BTreeSet::new();
-        let mut creation =
-            Self { repository, placement, fleet, eligible, failed, rules: Vec::new() };
+        let mut creation = Self {
+            repository,
+            placement,
+            fleet,
+            eligible,
+            failed,
+            rules: Vec::new(),
+            record: None,
+        };
         creation.evaluate_rules().await?;
         Ok(creation)
     }
@@ -128,6 +163,11 @@ impl<'a> Creation<'a> {
     /// Takes over the [`import::Shortfall::failed`] of an earlier request.
     pub fn after_failures(self, failed: BTreeSet<FileserverId>) -> Self {
         Self { failed, ..self }
+    }
+
+    /// Makes an import restore a record, in the transaction that makes the repository visible.
+    pub fn restoring(self, record: Option<&'a RepositoryRecord>) -> Self {
+        Self { record, ..self }
     }
 
     async fn evaluate_rules(&mut self) -> Result<(), PlacementError> {

@@ -334,6 +334,7 @@ impl PushRecovery<'_> {
             rebuild: false,
             incremental: false,
             last_in_sync: repository.checksum,
+            keep: Vec::new(),
         };
         let (progress, progress_rx) = watch::channel(None);
         let control = CallControl {

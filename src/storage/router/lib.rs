@@ -38,7 +38,7 @@ use trued_db::Database;
 use trued_db::access::component_status::saturation;
 use trued_model::placement::Placement;
 use trued_model::rng::Rng;
-use trued_replication::creation::{CreationQuota, RepositoryCreator};
+use trued_replication::creation::{CreationQuota, ImportTurns, RepositoryCreator};
 use trued_replication::diagnosis::SuspectReplicas;
 use trued_replication::health_tracker::{self, HealthTracker};
 use trued_replication::hedge::Hedger;
@@ -121,6 +121,7 @@ impl Router {
                 database: self.database,
                 agents: self.agents,
                 quota: CreationQuota::new(settings.auto_create_per_hour),
+                turns: ImportTurns::default(),
                 placement: self.placement,
             },
             reads,

@@ -13,7 +13,7 @@ use trued_model::grant::Endpoint;
 use trued_model::id::RepositoryId;
 use trued_model::wire::query::PackQuery;
 use trued_model::wire::route::Invocation;
-use trued_model::wire::{ImportRequest, ImportResponse, PackResponse, calls};
+use trued_model::wire::{ImportRequest, ImportResponse, PackResponse, calls, scope};
 use trued_runtime::body::ByteStream;
 
 /// Minimum assumed indexing rate in bytes per second. Determines how long an agent may take after
@@ -34,10 +34,33 @@ impl AgentClient {
         idle_timeout: Duration,
     ) -> Result<PackResponse, CallError> {
         let call = Invocation::new(calls::UploadImportPack, id, &PackQuery { object_format });
+        self.stream_pack(agent, &call, pack, idle_timeout).await
+    }
+
+    /// Like [`Self::import_pack`], for one of the backup's packs that a salvage uses.
+    pub async fn backup_pack(
+        &self,
+        agent: &Endpoint,
+        scope: scope::Epoch,
+        object_format: ObjectFormat,
+        pack: ByteStream,
+        idle_timeout: Duration,
+    ) -> Result<PackResponse, CallError> {
+        let call = Invocation::new(calls::UploadBackupPack, scope, &PackQuery { object_format });
+        self.stream_pack(agent, &call, pack, idle_timeout).await
+    }
+
+    async fn stream_pack(
+        &self,
+        agent: &Endpoint,
+        call: &Invocation,
+        pack: ByteStream,
+        idle_timeout: Duration,
+    ) -> Result<PackResponse, CallError> {
         let progress = UploadProgress { last_read: Some(Instant::now()), bytes: 0, ended: false };
         let progress = Arc::new(Mutex::new(progress));
         let body = reqwest::Body::wrap_stream(track_progress(pack, Arc::clone(&progress)));
-        let request = self.request(agent, &call).body(body);
+        let request = self.request(agent, call).body(body);
         tokio::select! {
             response = request.send_bytes() => parse_json(agent, &response?),
             after = wait_for_stall(&progress, idle_timeout) => {

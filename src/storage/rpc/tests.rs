@@ -155,6 +155,7 @@ fn copy_response() -> CopyResponse {
             loose: 0,
             indexed: true,
             unpacked_bytes: ByteSize::ZERO,
+            old_packs: 0,
             base: None,
         },
         refs_changed: 1,

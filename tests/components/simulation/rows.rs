@@ -64,6 +64,7 @@ pub fn repository(id: i64, replication_factor: u32) -> Repository {
         push_epoch: 0,
         repair_epoch: 0,
         write_lock_until: None,
+        record_version: 1,
         removed_at: None,
     }
 }

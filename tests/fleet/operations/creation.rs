@@ -128,7 +128,7 @@ pub fn fork_as_reader(client: &mut Client, source: &Repository) -> Option<()> {
 }
 
 /// Backs up the current state, and returns the repository's version in that backup point.
-fn back_up(client: &mut Client, source: &Repository, name: &str) -> Option<i64> {
+pub fn back_up(client: &mut Client, source: &Repository, name: &str) -> Option<i64> {
     let version = show(client, source)?["version"].as_i64();
     let started = Instant::now();
     client.command(Role::Operator, Some(source), &["backup", "now", name]).served()?;

@@ -21,6 +21,7 @@ pub async fn serve(db: &Database, tasks: &Shutdown) -> String {
     let admin = Admin {
         db: db.clone(),
         source: GoalEvaluator::new(db.url()).expect("create evaluator"),
+        recovery_keys: trued_testkit::recovery_keys(),
         definitions: fixed_goals(&[]),
         grace: GracePeriods::default(),
         default_schedule: None,

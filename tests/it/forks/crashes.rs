@@ -14,7 +14,7 @@ use trued_testkit::{secs, wait_until, wait_until_with_diagnostics};
 const SETTINGS: &str = "[goals]\nschedule = \"0 0 0 1 1 *\"\n";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Victim {
+pub(super) enum Victim {
     /// The agent that has reached the failpoint.
     Agent,
     Client,
@@ -92,7 +92,7 @@ fn crash_fork(fleet: &mut TestFleet, name: &str, point: &str, victim: Victim) {
 }
 
 /// Holds a command at the failpoint, kills the victim and restarts it.
-fn crash(fleet: &mut TestFleet, command: &[&str], point: &str, victim: Victim) {
+pub(super) fn crash(fleet: &mut TestFleet, command: &[&str], point: &str, victim: Victim) {
     std::fs::write(fleet.failpoints_file(), format!("{point} stop")).unwrap();
     let mut client = Process::start(trued().args(["--url", &fleet.url]).args(command));
     let has_stopped = || {
@@ -145,7 +145,7 @@ pub fn repeat_until_it_exists(fleet: &TestFleet, name: &str, command: &[&str]) {
 }
 
 /// Asserts that a quorum is recorded as healthy, and that every such replica is.
-fn assert_complete(fleet: &TestFleet, name: &str, source: &Path) {
+pub(super) fn assert_complete(fleet: &TestFleet, name: &str, source: &Path) {
     let mut replicas = replica_rows(fleet);
     replicas.retain(|replica| replica.name == name && replica.is_healthy());
     assert!(replicas.len() >= 2, "{name}: {replicas:#?}");

@@ -16,8 +16,8 @@ use trued_model::traffic::{
     Operation, QuotaOverride, TrafficMinute, TrafficStatus, TrafficTotals, overrides_digest,
 };
 use trued_model::wire::{
-    AgentStatus, BranchRulesCopy, InventoryEntry, InventoryPage, RpcError, RpcErrorCode,
-    SignedKeyList, TrustedComponents,
+    AgentStatus, DescriptionUpdate, InventoryEntry, InventoryPage, RpcError, RpcErrorCode,
+    SignedKeyList, TrustedComponents, description_digest,
 };
 use trued_model::{ByteSize, Timestamp};
 
@@ -54,7 +54,7 @@ pub struct AgentState {
     pub override_updates_fail: bool,
     pub override_updates: usize,
 
-    pub branch_rules: Option<BranchRulesCopy>,
+    pub description: Option<String>,
 }
 
 impl AgentState {
@@ -98,7 +98,7 @@ impl StatusAgent {
             overrides: Vec::new(),
             override_updates_fail: false,
             override_updates: 0,
-            branch_rules: None,
+            description: None,
         })))
     }
 
@@ -113,7 +113,7 @@ impl StatusAgent {
             .route("/v1/traffic", get(traffic))
             .route("/v1/trusted-keys", put(replace_keys))
             .route("/v1/quota-overrides", put(replace_overrides))
-            .route("/v1/branch-rules", put(replace_branch_rules))
+            .route("/v1/description", get(description).put(replace_description))
             .with_state(self.clone())
     }
 }
@@ -160,7 +160,7 @@ fn status_of(agent: &AgentState) -> AgentStatus {
         components_digest: agent.trusted.digest(),
         components_version: agent.components_version,
         quotas_digest: overrides_digest(&agent.overrides),
-        branch_rules_version: agent.branch_rules.as_ref().map_or(0, |copy| copy.version),
+        description_digest: agent.description.as_deref().map(description_digest),
         public_key: agent.public_key,
         locks_removed: 0,
         bytes_per_second: 0,
@@ -224,11 +224,15 @@ async fn replace_keys(
     StatusCode::NO_CONTENT.into_response()
 }
 
-async fn replace_branch_rules(
+async fn description(State(agent): State<StatusAgent>) -> Json<Option<String>> {
+    Json(agent.state().description.clone())
+}
+
+async fn replace_description(
     State(agent): State<StatusAgent>,
-    Json(copy): Json<BranchRulesCopy>,
+    Json(update): Json<DescriptionUpdate>,
 ) -> StatusCode {
-    agent.state().branch_rules = Some(copy);
+    agent.state().description = Some(update.text);
     StatusCode::NO_CONTENT
 }
 

@@ -6,6 +6,7 @@ set -eu
 state=/var/lib/trued
 token=/run/trued/join/token
 flags=/tmp/flags
+new_key=$state/recovery.key
 
 # Usage: kubernetes PATH [CURL_OPTIONS]
 kubernetes() {
@@ -19,15 +20,16 @@ kubernetes() {
             --cacert /run/trued/kubernetes/ca.crt "$@" "https://$host:$KUBERNETES_SERVICE_PORT/api/v1/$path"
 }
 
-# Moves the tokens of `trued init` to their Secrets. An interrupted run continues where it stopped.
-publish_tokens() {
-    for file in "$state"/tokens/*.token; do
-        [ -e "$file" ] || continue
-        printf '{"stringData": {"token": "%s"}}' "$(cat "$file")" >/tmp/patch
-        kubernetes "namespaces/$NAMESPACE/secrets/$FLEET-$(basename "$file" .token)-token" --output /dev/null \
-            --request PATCH --header 'Content-Type: application/merge-patch+json' --data @/tmp/patch
-        rm "$file" /tmp/patch
-    done
+# Usage: publish FILE SECRET KEY. Moves a file to a Secret, unless an earlier run has.
+publish() {
+    [ -e "$1" ] || return 0
+    encoded=$(base64 -w0 "$1")
+    # A token may become a variable or a header, in which a final newline is invalid.
+    if [ "$3" = token ]; then encoded=$(tr -d '\n' <"$1" | base64 -w0); fi
+    printf '{"data": {"%s": "%s"}}' "$3" "$encoded" >/tmp/patch
+    kubernetes "namespaces/$NAMESPACE/secrets/$FLEET-$2" --output /dev/null \
+        --request PATCH --header 'Content-Type: application/merge-patch+json' --data @/tmp/patch
+    rm "$1" /tmp/patch
 }
 
 # Prints the name to join with. A fleet never reuses a name, so a component's name belongs to its
@@ -67,9 +69,14 @@ controller=$FLEET-controller-0
 if [ "$POD" = "$controller" ]; then
     # If the fleet already has a token, this pod has lost its volume and joins like any other.
     if [ ! -e "$state/credentials.json" ] && [ ! -s "$token" ]; then
+        # The mounted Secret is read-only, so a new key starts on the volume.
+        [ -s "$TRUED_RECOVERY__KEY_FILE" ] || export TRUED_RECOVERY__KEY_FILE="$new_key"
         trued init --name "$(name)" --credentials "$state/credentials.json" --token-directory "$state/tokens"
     fi
-    publish_tokens
+    publish "$new_key" recovery-key recovery.key
+    for file in "$state"/tokens/*.token; do
+        publish "$file" "$(basename "$file" .token)-token" token
+    done
     controller=$FLEET-controller-1
 fi
 

@@ -63,3 +63,7 @@ securityContext:
 - name: database
   secret: {secretName: {{ required "set database.secret" .Values.database.secret | quote }}, defaultMode: 0440}
 {{- end }}
+
+{{- define "trued.recoveryKeySecret" -}}
+{{- .Values.recoveryKeySecret | default (printf "%s-recovery-key" (include "trued.name" .)) -}}
+{{- end }}

@@ -8,6 +8,7 @@ agent:
 controller:
   args: [serve]
   settings:
+    TRUED_RECOVERY__KEY_FILE: /run/trued/recovery/recovery.key
     TRUED_TELEMETRY__METRICS_LISTEN: 0.0.0.0:7099
     TRUED_JOIN__LISTEN: 0.0.0.0:7081
     {{- if .Values.controller.tlsSecret }}
@@ -22,6 +23,7 @@ controller:
 worker:
   args: [worker]
   settings:
+    TRUED_RECOVERY__KEY_FILE: /run/trued/recovery/recovery.key
     TRUED_TELEMETRY__METRICS_LISTEN: 0.0.0.0:7099
   ports: {}
 router:
@@ -57,6 +59,9 @@ router:
 - {name: join, mountPath: /run/trued/join, readOnly: true}
 {{- if ne (last .) "agent" }}
 - {name: database, mountPath: /run/trued/database, readOnly: true}
+{{- end }}
+{{- if has (last .) (list "controller" "worker") }}
+- {name: recovery, mountPath: /run/trued/recovery, readOnly: true}
 {{- end }}
 {{- if $values.tlsSecret }}
 - {name: tls, mountPath: /run/trued/tls, readOnly: true}

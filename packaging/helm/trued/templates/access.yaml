@@ -20,6 +20,17 @@ metadata:
   name: {{ $fleet }}-{{ . }}-token
   labels: {{- $labels | nindent 4 }}
 {{- end }}
+{{- if not .Values.recoveryKeySecret }}
+---
+# The first controller adds the key `recovery.key`. Like the volumes, it outlasts `helm uninstall`.
+apiVersion: v1
+kind: Secret
+metadata:
+  name: {{ $fleet }}-recovery-key
+  labels: {{- $labels | nindent 4 }}
+  annotations:
+    helm.sh/resource-policy: keep
+{{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
@@ -31,6 +42,7 @@ rules:
     resources: [secrets]
     verbs: [patch]
     resourceNames:
+      - {{ $fleet }}-recovery-key
       {{- range $tokens }}
       - {{ $fleet }}-{{ . }}-token
       {{- end }}

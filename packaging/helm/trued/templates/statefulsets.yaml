@@ -132,6 +132,9 @@ spec:
         {{- if not $isAgent }}
         {{- include "trued.databaseVolume" $ | nindent 8 }}
         {{- end }}
+        {{- if has $role (list "controller" "worker") }}
+        - {name: recovery, secret: {secretName: {{ include "trued.recoveryKeySecret" $ | quote }}, defaultMode: 0440}}
+        {{- end }}
         {{- with $values.tlsSecret }}
         - {name: tls, secret: {secretName: {{ quote . }}, defaultMode: 0440}}
         {{- end }}

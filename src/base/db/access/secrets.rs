@@ -1,5 +1,6 @@
 //! Random keys that all routers of a fleet share. Goals and dashboards cannot read them.
 
+use crate::engine::transaction::Tx;
 use crate::{Database, DatabaseError, Result};
 
 /// The purpose of a key.
@@ -64,4 +65,15 @@ pub async fn find(db: &Database, secret: Secret) -> Result<Option<[u8; 32]>> {
         DatabaseError::InvalidData(format!("{} is not 32 bytes long", secret.name()))
     })?;
     Ok(Some(key))
+}
+
+/// Stores a recovered key. Running routers keep the one that they have read.
+pub(crate) async fn replace(tx: &mut Tx, secret: Secret, key: [u8; 32]) -> Result<()> {
+    let sql = r"/* secrets::replace */
+        INSERT INTO secrets (name, value)
+        VALUES ($1, $2)
+            ON CONFLICT (name) DO UPDATE
+           SET value = excluded.value";
+    tx.query(sql).bind(secret.name()).bind(key.to_vec()).execute().await?;
+    Ok(())
 }

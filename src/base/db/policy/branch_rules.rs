@@ -1,9 +1,6 @@
 //! The fleet's branch rules: one JSON document with a version, in a row that always exists.
 
-use std::ops::RangeInclusive;
-
 use trued_model::branch_rules::{BranchRule, BranchRules};
-use trued_model::id::RepositoryId;
 
 use crate::engine::transaction::{Transactional, Tx, retry_conflicts};
 use crate::{Database, DatabaseError, Result};
@@ -30,17 +27,6 @@ const CURRENT: &str = r"/* branch_rules::current */
 pub async fn current(db: &Database) -> Result<BranchRules> {
     let row: StoredRules = db.read(CURRENT).fetch_one().await?;
     row.decode()
-}
-
-pub async fn version(db: &Database) -> Result<i64> {
-    db.read(
-        r"/* branch_rules::version */
-          SELECT version
-            FROM branch_rules
-           WHERE id = 1",
-    )
-    .scalar()
-    .await
 }
 
 /// Adds a rule, or replaces the one with its name.
@@ -74,36 +60,25 @@ async fn try_remove(db: &dyn Transactional, name: &str) -> Result<bool> {
     Ok(true)
 }
 
-/// Replaces the rules with those from an agent, if they are newer. Returns whether they were. See
-/// [`BranchRules::adopted_by`] for `highest`.
-pub async fn adopt(
-    db: &dyn Transactional,
-    found: &BranchRules,
-    highest: RepositoryId,
-) -> Result<bool> {
+/// Replaces the rules with recovered ones. If the database's have changed later, keeps those with
+/// other names: that change was made without knowing the recovered rules.
+pub async fn adopt(db: &dyn Transactional, found: &BranchRules) -> Result<()> {
     let mut tx = Tx::begin(db).await?;
-    let stored = lock(&mut tx).await?;
-    if stored.version >= found.version {
-        return Ok(false);
-    }
-    write(&mut tx, &found.clone().adopted_by(&stored, highest)).await?;
-    tx.commit().await?;
-    Ok(true)
+    adopt_in(&mut tx, found).await?;
+    tx.commit().await
 }
 
-/// Makes the rules that select by label apply to repositories that are restored without labels.
-pub(crate) async fn assume_labels(tx: &mut Tx, ids: RangeInclusive<RepositoryId>) -> Result<()> {
-    let stored = lock(tx).await?;
-    let mut changed = stored.clone();
-    for rule in &mut changed.rules {
-        rule.assume_labels(&ids);
+/// Like [`adopt`], within a transaction.
+pub(crate) async fn adopt_in(tx: &mut Tx, found: &BranchRules) -> Result<()> {
+    let mut stored = lock(tx).await?;
+    if found.version > stored.version || *found == stored {
+        return write(tx, found).await;
     }
-    if changed == stored {
-        return Ok(());
-    }
-    // Not the time, which would supersede newer rules on a fileserver that is yet to be scanned.
-    changed.version = changed.version.saturating_add(1);
-    write(tx, &changed).await
+    stored.rules.retain(|rule| found.rules.iter().all(|other| other.name != rule.name));
+    stored.rules.extend(found.rules.iter().cloned());
+    stored.rules.sort_by(|a, b| a.name.cmp(&b.name));
+    stored.version = stored.version.saturating_add(1);
+    write(tx, &stored).await
 }
 
 /// Reads the rules and locks them until the transaction ends.

@@ -90,15 +90,3 @@ pub(crate) async fn retry_below_minimum(tx: &mut Tx, goal: &str) -> Result<()> {
     .await?;
     Ok(())
 }
-
-/// Returns whether no operator has applied goals since the database was rebuilt from the disks.
-pub async fn awaits_goals(db: &Database) -> Result<bool> {
-    db.read(
-        r"/* fleet_settings::awaits_goals */
-          SELECT rebuilt_at IS NOT NULL
-            FROM fleet_settings
-           WHERE id = 1",
-    )
-    .scalar()
-    .await
-}

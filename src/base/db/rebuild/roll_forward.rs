@@ -1,6 +1,5 @@
 //! Updates the rows of repositories whose replicas are ahead of the database.
 
-use trued_model::Timestamp;
 use trued_model::audit::AuditAction;
 use trued_model::fleet::Repository;
 use trued_model::id::{FileserverId, RepositoryId};
@@ -205,21 +204,6 @@ async fn catch_up(
         tx.query(sql).bind(found.id).bind(&present).execute().await?;
     }
     Ok(())
-}
-
-/// Returns whether every replica changed its state at or after `removed_at`, as in an undelete. A
-/// removal marker of that time is then out of date.
-pub async fn revived_since(db: &Database, id: RepositoryId, removed_at: Timestamp) -> Result<bool> {
-    db.read(
-        r"/* rebuild::revived_since */
-          SELECT NOT EXISTS (SELECT 1
-                               FROM replicas
-                              WHERE repository_id = $1 AND state_since < $2)",
-    )
-    .bind(id)
-    .bind(removed_at)
-    .scalar()
-    .await
 }
 
 /// Returns the IDs and names of the first 1,000 repositories in `(after, through]` that are not

@@ -14,7 +14,7 @@ use trued_model::goal::GoalEvent;
 use crate::{Database, Result};
 
 /// Statements that return whether their event occurred after `$1`.
-const PROBES: [(GoalEvent, &str); 10] = [
+const PROBES: [(GoalEvent, &str); 11] = [
     (
         GoalEvent::ReplicaStale,
         r"/* change_probes::replica_stale */
@@ -129,6 +129,20 @@ const PROBES: [(GoalEvent, &str); 10] = [
                                   LIMIT 1000) newest
                           WHERE newest.replica_count < newest.replication_factor
                             AND newest.created_at > $1)",
+    ),
+    // Whoever changes a repository's record requests a backup of it.
+    (
+        GoalEvent::Requested,
+        r"/* change_probes::record_changed */
+          SELECT EXISTS (SELECT 1 FROM fleet_settings WHERE backup_store IS NOT NULL)
+             AND EXISTS (SELECT 1
+                           FROM (SELECT record_version
+                                   FROM repositories
+                                  WHERE backup_due_since < 0
+                                  ORDER BY backup_due_since
+                                  LIMIT 1000) requested
+                          WHERE requested.record_version > $1
+                            AND requested.record_version <= (SELECT now FROM clock))",
     ),
 ];
 

@@ -175,6 +175,18 @@ async fn try_approve(
             .fetch_optional()
             .await?;
         let Some((since, cause)) = row else { continue };
+        if name == circuit_breaker::RECOVERED {
+            tx.query(
+                r"/* circuit_breakers::end_recovery_hold */
+                  UPDATE fleet_settings
+                     SET recovery_hold = NULL,
+                         superseded_through = {postgres: GREATEST}{sqlite: max}(
+                             superseded_through, (SELECT now FROM clock))
+                   WHERE id = 1 AND recovery_hold <> 'policy'",
+            )
+            .execute()
+            .await?;
+        }
 
         let event = AuditEvent {
             actor,

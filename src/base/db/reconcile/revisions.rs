@@ -192,11 +192,16 @@ async fn try_store(db: &Database, new: &NewRevision) -> Result<Option<Revision>>
         routing_rules::store(&mut tx, rules).await?;
     }
     if new.by_operator {
+        // A restore whose policy needed correcting still has its repositories ahead of it.
         tx.query(
             r"/* revisions::confirm_rebuild */
               UPDATE fleet_settings
-                 SET rebuilt_at = NULL
-               WHERE id = 1 AND rebuilt_at IS NOT NULL",
+                 SET recovery_hold = CASE WHEN former_locations <> '[]'
+                                           AND (SELECT min(id) FROM repositories) IS NULL
+                                          THEN 'restore' END,
+                     superseded_through = {postgres: GREATEST}{sqlite: max}(
+                         superseded_through, (SELECT now FROM clock))
+               WHERE id = 1 AND recovery_hold = 'policy'",
         )
         .execute()
         .await?;

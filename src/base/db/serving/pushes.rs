@@ -47,6 +47,7 @@ mod adopt;
 pub mod barrier;
 mod history;
 mod recovery;
+pub mod rewind;
 mod state;
 pub mod turn;
 
@@ -397,6 +398,7 @@ async fn record_pack_stats(
                loose = CAST(t.value->1->>'loose' AS BIGINT),
                indexed = CAST(t.value->1->>'indexed' AS BOOLEAN),
                unpacked_bytes = CAST(t.value->1->>'unpacked_bytes' AS BIGINT),
+               old_packs = CAST(t.value->1->>'old_packs' AS BIGINT),
                base_id = t.value->1->'base'->>'id',
                shared_bytes = COALESCE(CAST(t.value->1->'base'->>'bytes' AS BIGINT), 0),
                bytes = CASE WHEN CAST($3 AS BIGINT) > 0 THEN $3 ELSE bytes END

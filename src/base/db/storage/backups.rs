@@ -10,7 +10,7 @@ use trued_model::id::RepositoryId;
 use trued_model::{ByteSize, Timestamp};
 
 use crate::engine::transaction::{Transactional, Tx, retry_conflicts};
-use crate::repository_lock::lock;
+use crate::repository_lock::{lock, lock_live};
 use crate::{Database, DatabaseError, Result};
 
 /// A due backup, as read before the repository's content.
@@ -21,6 +21,8 @@ pub struct PendingBackup {
     pub changes: i64,
     /// A chain with a lower [`Chain::base_changes`] must not be extended.
     pub full_from: i64,
+    /// Whether nothing but the repository's record has changed since the last backup.
+    pub is_record_only: bool,
     due_since: Timestamp,
     pub read_at: Timestamp,
     /// Set this to make [`finish`] record the point but leave the backup due.
@@ -44,10 +46,23 @@ pub struct Chain {
     pub backed_up_at: Timestamp,
     /// Time of the last trial restore, or 0 if none has run or it failed.
     pub verified_at: Timestamp,
+    /// The point that was restored at `verified_at`.
+    pub verified_point: Option<String>,
+    /// Number of points that were added since.
+    pub unverified_points: i64,
+    /// Whether the store was emptied or replaced after the last point, and so may lack the chain.
+    pub predates_store: bool,
     /// Why the last trial restore failed.
     pub error: Option<String>,
     /// Start of the retention, or `None` for the current chain.
     pub superseded_at: Option<Timestamp>,
+}
+
+impl Chain {
+    /// Whether a backup is due because the store may have lost this chain.
+    pub const fn awaits_refill(&self) -> bool {
+        self.predates_store && self.superseded_at.is_none()
+    }
 }
 
 /// A chain after a point was added.
@@ -66,7 +81,10 @@ pub async fn publish_store(db: &Database, url: Option<&str>) -> Result<()> {
     db.write(
         r"/* backups::publish_store */
           UPDATE fleet_settings
-             SET backup_store = $1, backup_store_since = (SELECT now FROM clock)
+             SET backup_store = $1,
+                 backup_store_since = (SELECT now FROM clock),
+                 backup_store_marker = 0,
+                 backup_store_mount = NULL
            WHERE backup_store IS DISTINCT FROM CAST($1 AS TEXT)",
     )
     .bind(url)
@@ -82,6 +100,82 @@ pub async fn store_url(db: &Database) -> Result<Option<String>> {
           SELECT backup_store
             FROM fleet_settings
            WHERE id = 1",
+    )
+    .scalar()
+    .await
+}
+
+/// What identifies the store that has the recorded chains.
+#[derive(Debug, Clone, sqlx_macros::FromRow)]
+pub struct StoreIdentity {
+    pub url: String,
+    /// The marker that the store must have, or 0 if none was written yet.
+    pub marker: Timestamp,
+    /// The mount point of the directory that the marker was written to.
+    pub mount: Option<String>,
+    /// Time of the newest point of any current chain.
+    pub backed_up_at: Option<Timestamp>,
+    pub read_at: Timestamp,
+}
+
+/// Returns `None` if backups are disabled.
+pub async fn store_identity(db: &Database) -> Result<Option<StoreIdentity>> {
+    db.read(
+        r"/* backups::store_identity */
+          SELECT backup_store AS url, backup_store_marker AS marker, backup_store_mount AS mount,
+                 (SELECT max(backed_up_at)
+                    FROM backup_chains
+                   WHERE superseded_at IS NULL) AS backed_up_at,
+                 (SELECT now FROM clock) AS read_at
+            FROM fleet_settings
+           WHERE id = 1 AND backup_store IS NOT NULL",
+    )
+    .fetch_optional()
+    .await
+}
+
+/// Records the marker that succeeds `previous`. If the store `was_replaced`, every chain now
+/// predates it and is due. Returns `false` if another worker was faster.
+pub async fn record_store_marker(
+    db: &Database,
+    previous: &StoreIdentity,
+    marker: Timestamp,
+    mount: Option<&str>,
+    was_replaced: bool,
+) -> Result<bool> {
+    let updated = db
+        .write(
+            r"/* backups::record_store_marker */
+              UPDATE fleet_settings
+                 SET backup_store_marker = $3,
+                     backup_store_mount = $4,
+                     backup_store_since = CASE
+                                            WHEN $5 THEN (SELECT now FROM clock)
+                                            ELSE backup_store_since
+                                          END
+               WHERE id = 1 AND backup_store = $1 AND backup_store_marker = $2",
+        )
+        .bind(&previous.url)
+        .bind(previous.marker)
+        .bind(marker)
+        .bind(mount)
+        .bind(was_replaced)
+        .execute()
+        .await?;
+    Ok(updated > 0)
+}
+
+/// Returns whether any current chain predates the store.
+pub async fn awaits_refill(db: &Database) -> Result<bool> {
+    db.read(
+        r"/* backups::awaits_refill */
+          SELECT EXISTS (SELECT 1
+                           FROM fleet_settings
+                          WHERE id = 1
+                            AND backup_store IS NOT NULL
+                            AND backup_store_since > (SELECT min(backed_up_at)
+                                                        FROM backup_chains
+                                                       WHERE superseded_at IS NULL))",
     )
     .scalar()
     .await
@@ -142,6 +236,7 @@ pub async fn pending(db: &Database, id: RepositoryId) -> Result<Option<PendingBa
           SELECT d.repository_id, d.due_since,
                  COALESCE(p.backup_changes, 0) AS changes,
                  COALESCE(p.full_backup_from, 0) AS full_from,
+                 COALESCE(p.backup_changes = p.backed_up_changes, FALSE) AS is_record_only,
                  (SELECT now FROM clock) AS read_at
             FROM due_backups d
             LEFT JOIN repositories p ON p.id = $1
@@ -158,14 +253,30 @@ pub async fn chains(db: &Database, id: RepositoryId) -> Result<Vec<Chain>> {
     // whole fleet, whereas one repository has few chains.
     db.read(
         r"/* backups::chains */
-          SELECT chain, base_changes, points, version, backed_up_at, verified_at, error,
-                 superseded_at
+          SELECT chain, base_changes, points, version, backed_up_at, verified_at, verified_point,
+                 unverified_points, error, superseded_at,
+                 backed_up_at < (SELECT backup_store_since
+                                   FROM fleet_settings
+                                  WHERE id = 1) AS predates_store
             FROM backup_chains
            WHERE repository_id = $1
            ORDER BY id + 0",
     )
     .bind(id)
     .fetch_all()
+    .await
+}
+
+/// Returns the first repository after `after` that has a chain. It may be removed or purged.
+pub async fn next_repository(db: &Database, after: RepositoryId) -> Result<Option<RepositoryId>> {
+    db.read(
+        r"/* backups::next_repository */
+          SELECT min(repository_id)
+            FROM backup_chains
+           WHERE repository_id > $1",
+    )
+    .bind(after)
+    .scalar()
     .await
 }
 
@@ -252,6 +363,13 @@ async fn try_finish(
     tx.commit().await
 }
 
+/// Like [`finish`], for a backup that only stored the repository's record.
+pub async fn finish_record(db: &Database, attempt: &Attempt, pending: PendingBackup) -> Result<()> {
+    let mut tx = begin_for_attempt(db, attempt, pending.repository_id).await?;
+    clear_due(&mut tx, pending).await?;
+    tx.commit().await
+}
+
 /// Inserts a row for a chain that was found in the store.
 async fn track_chain(tx: &mut Tx, pending: PendingBackup, chain: Timestamp) -> Result<()> {
     tx.query(
@@ -295,6 +413,7 @@ async fn supersede_chains(
     Ok(())
 }
 
+/// A trial restore from an earlier store says nothing about this one, and is forgotten.
 async fn record_point(tx: &mut Tx, pending: PendingBackup, point: WrittenPoint) -> Result<()> {
     tx.query(
         r"/* backups::record_point */
@@ -306,6 +425,13 @@ async fn record_point(tx: &mut Tx, pending: PendingBackup, point: WrittenPoint) 
                  bytes = $5,
                  version = $6,
                  backed_up_at = $7,
+                 unverified_points = backup_chains.unverified_points + $4 - backup_chains.points,
+                 verified_at = CASE
+                                 WHEN backup_chains.verified_at < (SELECT backup_store_since
+                                                                     FROM fleet_settings
+                                                                    WHERE id = 1) THEN 0
+                                 ELSE backup_chains.verified_at
+                               END,
                  superseded_at = NULL",
     )
     .bind(pending.repository_id)
@@ -340,8 +466,9 @@ async fn clear_due(tx: &mut Tx, pending: PendingBackup) -> Result<()> {
     tx.query(
         r"/* backups::clear_due */
           UPDATE repositories
-             SET backup_due_since = CASE
-                                      WHEN backup_changes = $2 THEN NULL
+             SET backed_up_changes = $2,
+                 backup_due_since = CASE
+                                      WHEN backup_changes = $2 AND backup_due_since = $3 THEN NULL
                                       WHEN backup_due_since = $3 THEN $4
                                       ELSE backup_due_since
                                     END
@@ -356,7 +483,8 @@ async fn clear_due(tx: &mut Tx, pending: PendingBackup) -> Result<()> {
     Ok(())
 }
 
-/// Records a trial restore. An `error` requests a new chain. Success clears earlier errors.
+/// Records a trial restore: the chain's newest point, which clears earlier errors, or the damage,
+/// which requests a new chain.
 ///
 /// Returns [`DatabaseError::Rejected`] if the attempt has lost its lease.
 pub async fn record_verification(
@@ -364,13 +492,52 @@ pub async fn record_verification(
     attempt: &Attempt,
     id: RepositoryId,
     chain: Timestamp,
-    error: Option<&str>,
+    restored: std::result::Result<&str, &str>,
 ) -> Result<()> {
     let mut tx = begin_for_attempt(db, attempt, id).await?;
+    record_verification_in_tx(&mut tx, id, chain, restored).await?;
+    tx.commit().await
+}
+
+/// Records that the store lacks a chain, like a failed trial restore. Returns `false` and changes
+/// nothing unless it is still a live repository's current chain, because others may have expired.
+pub async fn record_loss(db: &Database, id: RepositoryId, chain: Timestamp) -> Result<bool> {
+    let mut tx = Tx::begin(db).await?;
+    let is_live = lock_live(&mut tx, id).await?.is_some();
+    let is_current: bool = tx
+        .query(
+            r"/* backups::is_current */
+              SELECT EXISTS (SELECT 1
+                               FROM backup_chains
+                              WHERE repository_id = $1
+                                AND chain = $2
+                                AND superseded_at + 0 IS NULL)",
+        )
+        .bind(id)
+        .bind(chain)
+        .scalar()
+        .await?;
+    let is_lost = is_live && is_current;
+    if is_lost {
+        let error = format!("the store has lost the full point of chain {}", chain.as_millis());
+        record_verification_in_tx(&mut tx, id, chain, Err(&error)).await?;
+    }
+    tx.commit().await?;
+    Ok(is_lost)
+}
+
+async fn record_verification_in_tx(
+    tx: &mut Tx,
+    id: RepositoryId,
+    chain: Timestamp,
+    restored: std::result::Result<&str, &str>,
+) -> Result<()> {
     tx.query(
         r"/* backups::record_verification */
           UPDATE backup_chains
              SET error = CASE WHEN chain = $2 THEN CAST($3 AS TEXT) END,
+                 verified_point = CASE WHEN chain = $2 THEN CAST($4 AS TEXT) END,
+                 unverified_points = 0,
                  verified_at = CASE
                                  WHEN chain <> $2 THEN verified_at
                                  WHEN CAST($3 AS TEXT) IS NULL THEN (SELECT now FROM clock)
@@ -380,13 +547,14 @@ pub async fn record_verification(
     )
     .bind(id)
     .bind(chain)
-    .bind(error)
+    .bind(restored.err())
+    .bind(restored.ok())
     .execute()
     .await?;
-    if error.is_some() {
-        request_in_tx(&mut tx, id, BackupKind::Full).await?;
+    if restored.is_err() {
+        request_in_tx(tx, id, BackupKind::Full).await?;
     }
-    tx.commit().await
+    Ok(())
 }
 
 /// Returns the repository's oldest chain that may be deleted, which no longer counts as verified.

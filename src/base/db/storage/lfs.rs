@@ -8,7 +8,7 @@ use trued_model::id::RepositoryId;
 use trued_model::lfs::LfsState;
 use trued_model::{ByteSize, Timestamp};
 
-use super::backups;
+use super::{backups, records};
 use crate::engine::transaction::{Transactional, Tx, retry_conflicts};
 use crate::engine::values::Strings;
 use crate::repository_lock::lock;
@@ -245,6 +245,7 @@ pub async fn purge(db: &dyn Transactional, id: RepositoryId, oids: &[String]) ->
             ON CONFLICT (repository_id, oid) DO UPDATE
            SET state = 'purging', checked_at = excluded.checked_at";
     let mut tx = Tx::begin(db).await?;
+    records::mark_changed(&mut tx, &[id]).await?;
     mark_changed(&mut tx, id).await?;
     for oid in oids {
         tx.query(sql).bind(id).bind(oid).execute().await?;

@@ -172,6 +172,7 @@ async fn try_record_pack_stats(
                  unpacked_bytes = $7,
                  base_id = $8,
                  shared_bytes = $9,
+                 old_packs = $10,
                  repacked_at = (SELECT now FROM clock)
            WHERE repository_id = $1 AND fileserver_id = $2",
     )
@@ -184,6 +185,7 @@ async fn try_record_pack_stats(
     .bind(stats.unpacked_bytes)
     .bind(stats.base.map(|base| base.id))
     .bind(stats.base.map_or(ByteSize::ZERO, |base| base.bytes))
+    .bind(stats.old_packs)
     .execute()
     .await?;
     lower_repository_size(&mut tx, repository).await?;

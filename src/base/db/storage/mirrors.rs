@@ -4,8 +4,10 @@ use std::time::Duration;
 
 use trued_model::id::RepositoryId;
 use trued_model::mirror::RefPatterns;
+use trued_model::recovery_key::Sealed;
 use trued_model::{Millis, Timestamp};
 
+use super::records;
 use crate::engine::transaction::{Transactional, Tx};
 use crate::{Database, Result};
 
@@ -28,21 +30,25 @@ pub struct Mirror {
     pub error: Option<String>,
     /// Describes LFS objects that could not be copied.
     pub lfs_warning: Option<String>,
+    /// Scans of the whole history in a row that have left LFS objects missing.
+    pub lfs_retries: i64,
+    /// When a scheduled pull may scan for them again.
+    pub lfs_retry_at: Timestamp,
     /// The reason of the storage limit that suspends its pulls.
     pub growth_refusal: Option<String>,
     /// When this row was read, by the database clock.
     pub now: Timestamp,
 }
 
-/// The settings of a mirror. Not `Debug`, because it contains secrets.
-#[derive(Clone, Copy)]
+/// The settings of a mirror.
+#[derive(Debug, Clone, Copy)]
 pub struct MirrorSettings<'a> {
     /// Upstream URL, without credentials.
     pub url: &'a str,
     pub refs: &'a RefPatterns,
     pub interval: Duration,
-    /// The serialized credentials, or `None` to keep the stored ones.
-    pub credentials: Option<&'a str>,
+    /// `None` for an upstream that needs none.
+    pub credentials: Option<&'a Sealed>,
 }
 
 /// Returns a repository's mirror settings, or `None` if it is not a mirror or was removed.
@@ -50,7 +56,7 @@ pub async fn by_id(db: &Database, id: RepositoryId) -> Result<Option<Mirror>> {
     db.read(
         r"/* mirrors::by_id */
           SELECT m.repository_id, p.name, m.url, m.refs, m.interval_ms, m.due_at, m.generation,
-                 m.created_at, m.pulled_at, m.error, m.lfs_warning,
+                 m.created_at, m.pulled_at, m.error, m.lfs_warning, m.lfs_retries, m.lfs_retry_at,
                  (SELECT reason
                     FROM repository_refusals
                    WHERE repository_id = m.repository_id) AS growth_refusal,
@@ -69,7 +75,7 @@ pub async fn page(db: &Database, after: RepositoryId, limit: i64) -> Result<Vec<
     db.read(
         r"/* mirrors::page */
           SELECT m.repository_id, p.name, m.url, m.refs, m.interval_ms, m.due_at, m.generation,
-                 m.created_at, m.pulled_at, m.error, m.lfs_warning,
+                 m.created_at, m.pulled_at, m.error, m.lfs_warning, m.lfs_retries, m.lfs_retry_at,
                  (SELECT reason
                     FROM repository_refusals
                    WHERE repository_id = m.repository_id) AS growth_refusal,
@@ -86,20 +92,14 @@ pub async fn page(db: &Database, after: RepositoryId, limit: i64) -> Result<Vec<
     .await
 }
 
-/// Returns the message with which client writes are refused, or `None` if the repository is not a
-/// mirror.
-pub async fn write_refusal(db: &Database, id: RepositoryId) -> Result<Option<String>> {
-    Ok(by_id(db, id).await?.map(|mirror| refusal_message(&mirror.url)))
-}
-
 /// Formats the error for a client that writes to a mirror of `url`.
 pub fn refusal_message(url: &str) -> String {
     format!("this repository is a read-only mirror: push to {url}")
 }
 
-/// Returns a mirror's serialized credentials. Returns `None` if the URL has changed since `mirror`
+/// Returns a mirror's credentials, if any. Returns `None` if the URL has changed since `mirror`
 /// was read, so that new credentials are never sent to a previous upstream.
-pub async fn credentials(db: &Database, mirror: &Mirror) -> Result<Option<String>> {
+pub async fn credentials(db: &Database, mirror: &Mirror) -> Result<Option<Sealed>> {
     db.read(
         r"/* mirrors::credentials */
           SELECT c.credentials
@@ -120,6 +120,7 @@ pub async fn set(
     settings: MirrorSettings<'_>,
 ) -> Result<()> {
     let mut tx = Tx::begin(db).await?;
+    records::mark_changed(&mut tx, &[id]).await?;
     tx.query(
         r"/* mirrors::set */
           INSERT INTO mirrors (repository_id, url, refs, interval_ms, due_at, created_at)
@@ -150,7 +151,16 @@ pub async fn set(
                  SET credentials = excluded.credentials",
         )
         .bind(id)
-        .bind(credentials)
+        .bind(&credentials.0)
+        .execute()
+        .await?;
+    } else {
+        tx.query(
+            r"/* mirrors::delete_credentials */
+              DELETE FROM mirror_credentials
+               WHERE repository_id = $1",
+        )
+        .bind(id)
         .execute()
         .await?;
     }
@@ -177,6 +187,7 @@ pub async fn request_pull(db: &Database, id: RepositoryId) -> Result<()> {
 /// Stops mirroring and deletes the credentials.
 pub async fn remove(db: &dyn Transactional, id: RepositoryId) -> Result<()> {
     let mut tx = Tx::begin(db).await?;
+    records::mark_changed(&mut tx, &[id]).await?;
     tx.query(
         r"/* mirrors::remove */
           DELETE FROM mirrors
@@ -222,6 +233,27 @@ pub async fn set_lfs_warning(db: &Database, id: RepositoryId, text: Option<&str>
     )
     .bind(id)
     .bind(text)
+    .execute()
+    .await?;
+    Ok(())
+}
+
+/// Keeps scheduled pulls from scanning for missing LFS objects until `delay` has passed.
+pub async fn delay_lfs_retry(
+    db: &Database,
+    id: RepositoryId,
+    retries: i64,
+    delay: Duration,
+) -> Result<()> {
+    db.write(
+        r"/* mirrors::delay_lfs_retry */
+          UPDATE mirrors
+             SET lfs_retries = $2, lfs_retry_at = (SELECT now FROM clock) + $3
+           WHERE repository_id = $1",
+    )
+    .bind(id)
+    .bind(retries)
+    .bind(Millis::from(delay))
     .execute()
     .await?;
     Ok(())

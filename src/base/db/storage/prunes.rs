@@ -10,7 +10,7 @@ use trued_model::id::{FileserverId, RepositoryId};
 
 use super::backups::{self, BackupKind};
 use super::guards::{WriteOutcome, lock_and_check};
-use super::scrubs;
+use super::{records, scrubs};
 use crate::engine::transaction::{Transactional, Tx, retry_conflicts};
 use crate::report::rows::PendingPruneState;
 use crate::{Database, Result, repository_lock};
@@ -33,6 +33,7 @@ async fn try_request(db: &dyn Transactional, id: RepositoryId, goals: &[String])
     let mut tx = Tx::begin(db).await?;
     repository_lock::lock(&mut tx, id).await?;
     backups::request_in_tx(&mut tx, id, BackupKind::Full).await?;
+    records::mark_changed(&mut tx, &[id]).await?;
     for sql in [
         r"/* prunes::request */
           INSERT INTO prune_requests (repository_id, requested_at, version, backup_changes)
@@ -43,12 +44,7 @@ async fn try_request(db: &dyn Transactional, id: RepositoryId, goals: &[String])
              SET requested_at = excluded.requested_at,
                  version = excluded.version,
                  backup_changes = excluded.backup_changes",
-        r"/* prunes::mark_all */
-          INSERT INTO pending_prunes (repository_id, fileserver_id)
-          SELECT $1, id
-            FROM fileservers
-           WHERE intent <> 'retire'
-              ON CONFLICT DO NOTHING",
+        records::MARK_PRUNES_PENDING,
     ] {
         tx.query(sql).bind(id).execute().await?;
     }
@@ -115,7 +111,7 @@ const INHERIT: &str = r"/* prunes::inherit */
         ON CONFLICT DO NOTHING";
 
 /// Returns the last 50,000 object IDs that refs had before a push at `version` or later. Undoing
-/// those pushes needs their history.
+/// those pushes needs their history. Pushes before the latest request cannot be undone.
 pub async fn replaced_tips(db: &Database, id: RepositoryId, version: i64) -> Result<Vec<String>> {
     // `+ 0` keeps PostgreSQL from walking the primary key, which covers the whole fleet's pushes.
     let sql = r"/* prunes::replaced_tips */
@@ -124,6 +120,8 @@ pub async fn replaced_tips(db: &Database, id: RepositoryId, version: i64) -> Res
          CROSS JOIN {sqlite: json_each}{postgres: jsonb_array_elements}(u.commands) c
          WHERE u.repository_id = $1
            AND u.base_version >= $2
+           AND u.base_version >= COALESCE(
+                 (SELECT q.version FROM prune_requests q WHERE q.repository_id = $1), 0)
            AND u.state <> 'aborted'
            AND c.value -> 'old' ->> 'oid' IS NOT NULL
          ORDER BY u.id {postgres: + 0} DESC

@@ -9,7 +9,6 @@ use trued_model::base::SharedBase;
 use trued_model::id::{FileserverId, RepositoryId};
 
 use super::guards::WriteOutcome;
-use super::removal_markers::{self, MarkerKind};
 use super::removals;
 use crate::engine::transaction::{Tx, retry_conflicts};
 use crate::repository_lock::lock;
@@ -81,7 +80,7 @@ async fn mark_out_of_sync(tx: &mut Tx, id: RepositoryId, fileserver: FileserverI
 }
 
 /// Records that `copy` has the authoritative checksum and occupies `bytes`, and that it takes the
-/// place of the replica on `replaces`. Queues the removal marker for the new replica.
+/// place of the replica on `replaces`.
 pub async fn finish_copy(
     db: &Database,
     copy: RemovedReplica,
@@ -135,18 +134,20 @@ async fn try_finish_copy(
     }
     mark_out_of_sync(&mut tx, copy.repository, replaces).await?;
     removals::clear_inventory_flags(&mut tx, &[(copy.repository, copy.fileserver)]).await?;
-    removal_markers::enqueue(&mut tx, copy.repository, MarkerKind::Removed).await?;
     tx.commit().await?;
     Ok(WriteOutcome::Written)
 }
 
-/// Returns the fileservers that have yet to store the repository's removal marker.
-pub async fn without_marker(db: &Database, id: RepositoryId) -> Result<Vec<FileserverId>> {
+/// Returns the fileservers that have yet to store the repository's record.
+pub async fn without_record(db: &Database, id: RepositoryId) -> Result<Vec<FileserverId>> {
     db.read(
-        r"/* removed_replicas::without_marker */
+        r"/* removed_replicas::without_record */
           SELECT fileserver_id
-            FROM removal_markers
-           WHERE repository_id = $1",
+            FROM due_records
+           WHERE repository_id = $1
+             AND fileserver_id {IN (SELECT r.fileserver_id
+                                      FROM replicas r
+                                     WHERE r.repository_id = $1)}",
     )
     .bind(id)
     .scalars()

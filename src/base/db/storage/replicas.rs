@@ -50,6 +50,7 @@ struct MeasurementRow {
     loose: Option<i64>,
     indexed: Option<bool>,
     unpacked_bytes: Option<ByteSize>,
+    old_packs: Option<i64>,
     base_id: Option<BaseId>,
     /// `None` leaves the recorded base as it is.
     shared_bytes: Option<ByteSize>,
@@ -71,6 +72,7 @@ impl MeasurementRow {
             loose: measured.pack_stats.map(|stats| stats.loose),
             indexed: measured.pack_stats.map(|stats| stats.indexed),
             unpacked_bytes: measured.pack_stats.map(|stats| stats.unpacked_bytes),
+            old_packs: measured.pack_stats.map(|stats| stats.old_packs),
             base_id: measured.pack_stats.and_then(|stats| stats.base).map(|base| base.id),
             shared_bytes: measured
                 .pack_stats
@@ -146,6 +148,7 @@ const RECORD: &str = r"/* replicas::record */
            loose = COALESCE(t.loose, replicas.loose),
            indexed = COALESCE(t.indexed, replicas.indexed),
            unpacked_bytes = COALESCE(t.unpacked_bytes, replicas.unpacked_bytes),
+           old_packs = COALESCE(t.old_packs, replicas.old_packs),
            base_id = CASE
                        WHEN t.shared_bytes IS NULL THEN replicas.base_id
                        ELSE t.base_id
@@ -166,6 +169,7 @@ const RECORD: &str = r"/* replicas::record */
                           loose BIGINT,
                           indexed BOOLEAN,
                           unpacked_bytes BIGINT,
+                          old_packs BIGINT,
                           base_id TEXT,
                           shared_bytes BIGINT,
                           generation BIGINT)}

@@ -15,8 +15,7 @@ use trued_model::{Millis, Timestamp};
 
 use super::backups::{self, BackupKind};
 use super::purges::tombstone_if_empty;
-use super::removal_markers::{self, MarkerKind};
-use super::replicas;
+use super::{records, replicas};
 use crate::access::audit::AuditEvent;
 use crate::engine::transaction::{Transactional, Tx, retry_conflicts};
 use crate::engine::values::Ids;
@@ -29,7 +28,9 @@ use import::ensure_name_unused;
 
 #[cfg(any(test, feature = "test-util"))]
 pub use import::plan_import;
-pub use import::{Import, abandon_import, begin_import, find_import, finish_import, replan_import};
+pub use import::{
+    Import, abandon_import, begin_import, finish_import, finish_restore, replan_import,
+};
 pub use lineage::{Descendant, descendants, parent_of};
 pub use summary::{RepositorySummary, fork_summaries, summaries, summary};
 pub use trued_model::fleet::MAX_REPLICATION_FACTOR;
@@ -38,6 +39,7 @@ pub mod forking;
 mod import;
 mod lineage;
 mod summary;
+pub mod unfinished;
 
 /// Maximum number of IDs per query.
 const MAX_IDS: usize = 10_000;
@@ -46,7 +48,8 @@ pub async fn by_name(db: &Database, name: &str) -> Result<Option<Repository>> {
     db.read(
         r"/* repositories::by_name */
           SELECT id, name, object_format, bytes, replication_factor, voter_count, version,
-                 checksum, checksum_key, push_epoch, repair_epoch, write_lock_until, removed_at
+                 checksum, checksum_key, push_epoch, repair_epoch, write_lock_until, removed_at,
+                 record_version
             FROM repositories
            WHERE name = $1",
     )
@@ -91,16 +94,15 @@ pub async fn display_names(
 
 /// Records that an operator chose the default branch, so that the first push does not move HEAD.
 pub async fn pin_head(db: &Database, id: RepositoryId) -> Result<()> {
-    db.write(
-        r"/* repositories::pin_head */
-          UPDATE repositories
-             SET head_pinned = TRUE
-           WHERE id = $1",
-    )
-    .bind(id)
-    .execute()
-    .await?;
-    Ok(())
+    let sql = r"/* repositories::pin_head */
+        UPDATE repositories
+           SET head_pinned = TRUE
+         WHERE id = $1 AND NOT head_pinned";
+    let mut tx = Tx::begin(db).await?;
+    if tx.query(sql).bind(id).execute().await? > 0 {
+        records::mark_changed(&mut tx, &[id]).await?;
+    }
+    tx.commit().await
 }
 
 /// Returns whether [`pin_head`] was called for the repository.
@@ -162,7 +164,8 @@ pub async fn sample(
 pub async fn page(db: &Database, after: &str, limit: i64) -> Result<Vec<Repository>> {
     let sql = r#"/* repositories::page */
         SELECT id, name, object_format, bytes, replication_factor, voter_count, version,
-               checksum, checksum_key, push_epoch, repair_epoch, write_lock_until, removed_at
+               checksum, checksum_key, push_epoch, repair_epoch, write_lock_until, removed_at,
+               record_version
           FROM repositories
          WHERE name {postgres: COLLATE "C"} > $1 AND removed_at IS NULL
          ORDER BY name {postgres: COLLATE "C"}
@@ -320,6 +323,9 @@ async fn try_set_replication_factor(
     .bind(i64::from(voter_count))
     .execute()
     .await?;
+    if replication_factor != before.replication_factor {
+        records::mark_changed(&mut tx, &[id]).await?;
+    }
     if planned.is_none() && replication_factor != before.replication_factor {
         // Repairs that follow an operator's decision must not look like a conflict of goals.
         tx.query(
@@ -468,7 +474,7 @@ async fn try_remove(
         .execute()
         .await?;
     }
-    removal_markers::enqueue(&mut tx, id, MarkerKind::Removed).await?;
+    records::mark_changed(&mut tx, &[id]).await?;
     webhook_events::repositories::add_removed(&mut tx, id, &before.name).await?;
     backups::request_in_tx(&mut tx, id, BackupKind::Incremental).await?;
     tombstone_if_empty(&mut tx, id).await?;
@@ -513,9 +519,9 @@ async fn try_undelete(db: &dyn Transactional, id: RepositoryId, name: &str) -> R
     let mut tx = begin_undelete(db, id, name).await?;
 
     webhook_events::repositories::add_created(&mut tx, id, name).await?;
-    // The marker and the former name are read from columns that the update below clears.
-    removal_markers::enqueue(&mut tx, id, MarkerKind::Undeleted).await?;
+    records::mark_changed(&mut tx, &[id]).await?;
     backups::request_in_tx(&mut tx, id, BackupKind::Incremental).await?;
+    // The former name is read from a column that the update below clears.
     record_former_name(&mut tx, id).await?;
     tx.query(
         r"/* repositories::undelete */
@@ -642,9 +648,10 @@ async fn try_rename(db: &dyn Transactional, id: RepositoryId, name: &str) -> Res
     .execute()
     .await?;
 
+    records::mark_changed(&mut tx, &[id]).await?;
+    // A restore of an earlier time needs the name of that time, which only a point has.
     backups::request_in_tx(&mut tx, id, BackupKind::Incremental).await?;
-    // Verification rewrites the name in each replica's metadata, which a database rebuild depends
-    // on.
+    // Verification rewrites the name in each replica's identity.
     tx.query(
         r"/* repositories::flag_renamed */
           INSERT INTO inventory_drift (repository_id, fileserver_id, found, generation, since)
@@ -730,7 +737,8 @@ pub async fn removed_by_name(db: &Database, name: &str) -> Result<Vec<Repository
           SELECT id,
                  removed_name AS name,
                  object_format, bytes, replication_factor, voter_count, version, checksum,
-                 checksum_key, push_epoch, repair_epoch, write_lock_until, removed_at
+                 checksum_key, push_epoch, repair_epoch, write_lock_until, removed_at,
+                 record_version
             FROM repositories
            WHERE removed_name = $1 AND removed_at IS NOT NULL
            ORDER BY removed_at DESC
@@ -752,7 +760,8 @@ pub async fn removed_page(
           SELECT id,
                  COALESCE(removed_name, name) AS name,
                  object_format, bytes, replication_factor, voter_count, version, checksum,
-                 checksum_key, push_epoch, repair_epoch, write_lock_until, removed_at
+                 checksum_key, push_epoch, repair_epoch, write_lock_until, removed_at,
+                 record_version
             FROM repositories
            WHERE removed_at IS NOT NULL AND id > $1
            ORDER BY id

@@ -78,16 +78,16 @@ on_each_engine! {
         let attempt = claim(db).await;
         let due = pending(db).await;
         finish(db, &attempt, due, 10).await;
-        backups::record_verification(db, &attempt, ID, Timestamp::from_millis(10), None)
+        backups::record_verification(db, &attempt, ID, Timestamp::from_millis(10), Ok("point"))
             .await
             .unwrap();
         finish(db, &attempt, due, 20).await;
-        backups::record_verification(db, &attempt, ID, Timestamp::from_millis(20), Some("bad"))
+        backups::record_verification(db, &attempt, ID, Timestamp::from_millis(20), Err("bad"))
             .await
             .unwrap();
         finish(db, &attempt, pending(db).await, 30).await;
         assert_eq!(backups::begin_expiry(db, &attempt, ID).await.unwrap(), None);
-        backups::record_verification(db, &attempt, ID, Timestamp::from_millis(30), None)
+        backups::record_verification(db, &attempt, ID, Timestamp::from_millis(30), Ok("point"))
             .await
             .unwrap();
         assert!(backups::chains(db, ID).await.unwrap().iter().all(|chain| chain.error.is_none()));
@@ -96,6 +96,38 @@ on_each_engine! {
             backups::finish_expiry(db, ID, chain).await.unwrap();
         }
         assert_eq!(backups::begin_expiry(db, &attempt, ID).await.unwrap(), None);
+    }
+
+    async fn a_trial_restore_covers_neither_later_points_nor_another_store(db) {
+        create(db).await;
+        backups::publish_store(db, Some("/backups")).await.unwrap();
+        let attempt = claim(db).await;
+        let due = pending(db).await;
+        let chain = Timestamp::from_millis(10);
+        let point = |points| Some(WrittenPoint { chain, points, bytes: ByteSize::ZERO, version: 1 });
+        backups::finish(db, &attempt, due, point(1), &[]).await.unwrap();
+        backups::record_verification(db, &attempt, ID, chain, Ok("first")).await.unwrap();
+        backups::finish(db, &attempt, due, point(3), &[]).await.unwrap();
+        let extended = backups::chains(db, ID).await.unwrap().remove(0);
+        assert_eq!(extended.verified_point.as_deref(), Some("first"));
+        assert_eq!(extended.unverified_points, 2);
+
+        execute(db, "UPDATE fleet_settings SET backup_store_since = 1").await;
+        execute(db, "UPDATE backup_chains SET backed_up_at = 2, verified_at = 2").await;
+        for (marker, was_replaced) in [(5, false), (6, true)] {
+            let identity = backups::store_identity(db).await.unwrap().unwrap();
+            let marker = Timestamp::from_millis(marker);
+            let record = || backups::record_store_marker(db, &identity, marker, None, was_replaced);
+            assert!(record().await.unwrap());
+            assert!(!record().await.unwrap(), "only one worker succeeds a marker");
+            assert_eq!(backups::awaits_refill(db).await.unwrap(), was_replaced);
+            assert_eq!(backups::chains(db, ID).await.unwrap()[0].predates_store, was_replaced);
+        }
+
+        backups::request(db, ID, backups::BackupKind::Incremental).await.unwrap();
+        backups::finish(db, &attempt, pending(db).await, point(4), &[]).await.unwrap();
+        assert!(!backups::awaits_refill(db).await.unwrap());
+        assert_eq!(backups::chains(db, ID).await.unwrap()[0].verified_at, Timestamp::EPOCH);
     }
 
     async fn a_removal_stays_due_after_the_purge(db) {

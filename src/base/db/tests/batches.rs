@@ -57,6 +57,7 @@ impl<'a> Fleet<'a> {
                 loose: 0,
                 indexed: true,
                 unpacked_bytes,
+                old_packs: 0,
                 base: None,
             }),
             verified_generation: None,

@@ -2,10 +2,9 @@
 
 use futures::future::join_all;
 use trued_model::branch_rules::{BranchRule, BranchRules};
-use trued_model::id::RepositoryId;
 
 use super::{execute, on_each_engine};
-use crate::policy::branch_rules::{adopt, current, remove, set, version};
+use crate::policy::branch_rules::{adopt, current, remove, set};
 
 fn rule(name: &str) -> BranchRule {
     let refs = vec!["refs/heads/main".to_owned()];
@@ -24,19 +23,20 @@ on_each_engine! {
         assert!(stored.version > 1_000_000_000_000, "the version is a time");
 
         assert!(!remove(db, "absent").await.unwrap());
-        assert_eq!(version(db).await.unwrap(), stored.version);
+        assert_eq!(current(db).await.unwrap().version, stored.version);
         assert!(remove(db, "a").await.unwrap());
-        assert!(version(db).await.unwrap() > stored.version);
+        assert!(current(db).await.unwrap().version > stored.version);
     }
 
-    async fn adopts_only_newer_rules_and_never_lowers_the_version(db) {
+    async fn adopting_drops_no_later_rule_and_never_lowers_the_version(db) {
         let found = BranchRules { version: 1 << 60, rules: vec![rule("a")] };
-        assert!(adopt(db, &found, RepositoryId(1)).await.unwrap());
-        let older = BranchRules { version: 5, rules: Vec::new() };
-        assert!(!adopt(db, &older, RepositoryId(1)).await.unwrap());
+        adopt(db, &found).await.unwrap();
         assert_eq!(current(db).await.unwrap(), found);
         set(db, &rule("b")).await.unwrap();
-        assert_eq!(version(db).await.unwrap(), found.version + 1);
+        assert_eq!(current(db).await.unwrap().version, found.version + 1);
+        adopt(db, &BranchRules { version: 5, rules: vec![rule("c")] }).await.unwrap();
+        let rules = ["a", "b", "c"].map(rule).to_vec();
+        assert_eq!(current(db).await.unwrap(), BranchRules { version: found.version + 2, rules });
 
         execute(db, "UPDATE branch_rules SET rules = 'x'").await;
         assert!(current(db).await.is_err());

@@ -18,8 +18,8 @@ use crate::access::{audit, components};
 use crate::engine::schema::SchemaState;
 use crate::scratch::ScratchDatabase;
 use crate::storage::repositories::{
-    abandon_import, by_ids, by_name, find_import, finish_import, page, plan_import, replan_import,
-    set_replication_factor,
+    abandon_import, by_ids, by_name, finish_import, page, plan_import, replan_import,
+    set_replication_factor, unfinished,
 };
 use crate::topology::fleet::{FleetIdentity, ensure};
 use crate::{Database, DatabaseError, Engine};
@@ -51,7 +51,7 @@ fn status(root: &str) -> AgentStatus {
         components_digest: "d".to_owned(),
         components_version: 0,
         quotas_digest: String::new(),
-        branch_rules_version: 0,
+        description_digest: None,
         public_key: component("fs1", 1).public_key,
         locks_removed: 0,
         bytes_per_second: 0,
@@ -151,7 +151,7 @@ on_each_engine! {
         crate::topology::fileservers::record_status(db, id, &status("root-1"), Timestamp::from_millis(55))
             .await
             .unwrap();
-        crate::topology::fileservers::record_inventory_comparison(db, id, "start-1", 8).await.unwrap();
+        crate::topology::fileservers::record_inventory_comparison(db, id, "start-1", None, 8).await.unwrap();
         crate::topology::fileservers::record_status(db, id, &status("root-2"), Timestamp::from_millis(66))
             .await
             .unwrap();
@@ -163,7 +163,7 @@ on_each_engine! {
         assert_eq!(now.disk_free, ByteSize::new(600));
         assert_eq!(now.load, 250);
         assert_eq!(now.git_version.as_deref(), Some("2.39.5"));
-        crate::topology::fileservers::record_inventory_comparison(db, id, "start-1", 9).await.unwrap();
+        crate::topology::fileservers::record_inventory_comparison(db, id, "start-1", None, 9).await.unwrap();
         assert_eq!(
             crate::topology::fileservers::all(db).await.unwrap()[0].root_id.as_deref(),
             Some("root-2")
@@ -268,7 +268,7 @@ on_each_engine! {
             plan_import(db, "r", ObjectFormat::Sha1, 1, ByteSize::new(7), &on[..1]).await.unwrap();
         assert_eq!(again, plan, "the existing import is returned");
         replan_import(db, plan.id, &on[1..]).await.unwrap();
-        assert_eq!(find_import(db, plan.id).await.unwrap().unwrap().fileservers, on[1..]);
+        assert_eq!(unfinished::find(db, plan.id).await.unwrap().unwrap().plan.fileservers, on[1..]);
         assert!(by_name(db, "r").await.unwrap().is_none());
         rejection(
             finish_import(db, plan.id, &test_checksum(1), &[(on[1], ByteSize::new(10))]).await,
@@ -283,7 +283,7 @@ on_each_engine! {
             .await,
         );
         assert!(
-            find_import(db, plan.id).await.unwrap().is_some(),
+            unfinished::find(db, plan.id).await.unwrap().is_some(),
             "a rejected request keeps the import"
         );
         let created = finish_import(

@@ -426,7 +426,7 @@ on_each_engine! {
         // The agent joins with its data, and the disk is unmounted later.
         execute(db, REDEEM_DISK_TOKEN).await;
         assert_eq!(accept_disk(db, on[0], &on).await, Acceptance::NotRequested);
-        crate::topology::fileservers::record_inventory_comparison(db, on[0], "s", 1).await.unwrap();
+        crate::topology::fileservers::record_inventory_comparison(db, on[0], "s", None, 1).await.unwrap();
         execute(db, CHANGE_ROOT).await;
         assert_eq!(accept_disk(db, on[0], &on).await, Acceptance::NotRequested);
 

@@ -14,6 +14,7 @@ use crate::Database;
 use crate::rebuild::{self, RestoredReplica, RestoredRepository};
 use crate::storage::purges::{self, PendingPurge, PurgeDecision};
 use crate::storage::repositories::forking::{self, ForkOutcome, ForkReplica, WrittenFork};
+use crate::storage::repositories::unfinished;
 use crate::storage::{lfs, prunes, repositories};
 
 struct Parent {
@@ -63,8 +64,10 @@ impl Parent {
             base: Some(base.clone()),
         };
         let replicas: Vec<_> = self.on.iter().map(replica).collect();
+        let name = unfinished::find(db, id).await.unwrap().map(|fork| fork.plan.name);
         let fork = WrittenFork {
             id,
+            name: &name.unwrap_or_default(),
             source: self.id,
             source_version: 1,
             branch: self.branch,
@@ -104,6 +107,25 @@ on_each_engine! {
         parent.finish(db, id, "a", &[]).await;
         let events = crate::reconcile::change_probes::events_since(db, since).await.unwrap();
         assert!(events.contains(&trued_model::goal::GoalEvent::RepositoryChanged), "{events:?}");
+    }
+
+    async fn forks_and_imports_count_as_interrupted_unless_they_are_renewed(db) {
+        let parent = Parent::new(db).await;
+        let fork = parent.begin(db, "a").await.unwrap();
+        let format = ObjectFormat::Sha1;
+        repositories::plan_import(db, "b", format, 3, ByteSize::ZERO, &parent.on).await.unwrap();
+        let interrupted = async || {
+            let found = unfinished::interrupted(db, RepositoryId(0), 10).await.unwrap();
+            found.into_iter().map(|found| (found.plan.name, found.source)).collect::<Vec<_>>()
+        };
+        assert_eq!(interrupted().await.len(), 0);
+
+        execute(db, "UPDATE imports SET active_at = 0").await;
+        let both = [("a".to_owned(), Some((parent.id, 1))), ("b".to_owned(), None)];
+        assert_eq!(interrupted().await, both);
+        unfinished::renew(db, fork).await.unwrap();
+        assert_eq!(interrupted().await, both[1..]);
+        assert!(unfinished::find(db, fork).await.unwrap().unwrap().is_running);
     }
 
     async fn nobody_continues_an_unfinished_fork(db) {

@@ -161,8 +161,18 @@ on_each_engine! {
             "only a verification clears a change"
         );
         // The agent restarts and its generation counter resets.
-        record_inventory_comparison(db, on[0], "start-2", 3).await.unwrap();
+        record_inventory_comparison(db, on[0], "start-2", None, 3).await.unwrap();
         assert_eq!(query_i64(db, "SELECT generation FROM inventory_drift").await, 3);
+    }
+
+    async fn comparison_that_skips_lost_generations_does_not_count(db) {
+        let id = fileservers(db, 1).await[0];
+        for (start, since, generation, stored) in
+            [("a", None, 3, 3), ("a", Some(4), 9, 3), ("b", Some(3), 9, 3), ("a", Some(3), 9, 9)]
+        {
+            record_inventory_comparison(db, id, start, since, generation).await.unwrap();
+            assert_eq!(query_i64(db, "SELECT inventory_generation FROM fileservers").await, stored);
+        }
     }
 
     async fn only_unknown_replicas_are_untracked(db) {
@@ -204,7 +214,7 @@ on_each_engine! {
     async fn doubted_replica_is_flagged_for_verification(db) {
         let on = fileservers(db, 2).await;
         let id = repository(db, "r", 2, &on).await.id;
-        record_inventory_comparison(db, on[0], "start", 12).await.unwrap();
+        record_inventory_comparison(db, on[0], "start", None, 12).await.unwrap();
         request_verification(db, id, on[0]).await.unwrap();
         request_verification(db, id, on[0]).await.unwrap();
         request_verification(db, RepositoryId(55), on[0]).await.unwrap();
@@ -282,7 +292,7 @@ on_each_engine! {
         assert_eq!(&rebuilt.created, &dry.created, "no repository is renamed");
         assert_eq!(rebuilt.renamed.len(), 0, "no repository is renamed");
         assert!(
-            repositories::find_import(db, all[0].id).await.unwrap().is_some(),
+            repositories::unfinished::find(db, all[0].id).await.unwrap().is_some(),
             "the incomplete import can be resumed"
         );
         assert_eq!(query_i64(db, "SELECT count(*) FROM imports").await, 1);

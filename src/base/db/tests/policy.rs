@@ -6,6 +6,7 @@ use trued_model::revision::ReplicationPolicy;
 
 use super::{execute, fileservers, on_each_engine, query_i64, repository};
 use crate::policy::fleet_settings;
+use crate::reconcile::recovery_hold;
 use crate::storage::repositories;
 use crate::topology::labels::{self, LabelOwner, LabelUpdate, Relabelled};
 
@@ -99,7 +100,7 @@ on_each_engine! {
 
     async fn rebuild_of_empty_database_trips_breaker_that_cannot_be_approved(db) {
         rebuild::mark_rebuilt_if_empty(db).await.unwrap();
-        assert!(fleet_settings::awaits_goals(db).await.unwrap());
+        assert!(recovery_hold::awaits_policy(db).await.unwrap());
         let names = ["rebuilt".to_owned()];
         let approved = crate::reconcile::circuit_breakers::approve(db, &names, "ann", "why").await.unwrap();
         assert!(approved.is_empty());
@@ -107,11 +108,31 @@ on_each_engine! {
         assert!(breakers[0].tripped && breakers[0].name == "rebuilt", "{breakers:?}");
     }
 
+    async fn each_recovery_needs_its_own_approval(db) {
+        let names = ["recovered".to_owned()];
+        let approve = async || {
+            crate::reconcile::circuit_breakers::approve(db, &names, "ann", "why").await.unwrap()
+        };
+        for _ in 0..2 {
+            recovery_hold::begin(db).await.unwrap();
+            recovery_hold::require_review(db).await.unwrap();
+            assert!(approve().await.is_empty());
+            assert!(recovery_hold::awaits_policy(db).await.unwrap());
+
+            recovery_hold::begin_restore(db).await.unwrap();
+            recovery_hold::set_former_locations(db, &[]).await.unwrap();
+            assert!(recovery_hold::former_locations(db).await.unwrap().is_empty());
+            assert!(!recovery_hold::awaits_policy(db).await.unwrap());
+            assert_eq!(approve().await, names);
+            assert_eq!(recovery_hold::current(db).await.unwrap(), None);
+        }
+    }
+
     async fn restored_database_is_not_marked_as_rebuilt(db) {
         let servers = fileservers(db, 2).await;
         repository(db, "a", 2, &servers).await;
         rebuild::mark_rebuilt_if_empty(db).await.unwrap();
-        assert!(!fleet_settings::awaits_goals(db).await.unwrap());
+        assert!(!recovery_hold::awaits_policy(db).await.unwrap());
     }
 
     async fn weight_and_default_replication_factor_are_stored(db) {

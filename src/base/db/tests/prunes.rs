@@ -76,5 +76,7 @@ on_each_engine! {
         execute(db, push).await;
         assert_eq!(prunes::replaced_tips(db, id, 7).await.unwrap(), ["ab"]);
         assert_eq!(prunes::replaced_tips(db, id, 8).await.unwrap().len(), 0);
+        execute(db, "UPDATE prune_requests SET version = 8").await;
+        assert_eq!(prunes::replaced_tips(db, id, 0).await.unwrap().len(), 0, "it was purged");
     }
 }

@@ -14,6 +14,7 @@ use super::{
 };
 use crate::reconcile::history::{HistoryTable, expire};
 use crate::reconcile::repository_state;
+use crate::serving::pushes::rewind::{self, Rewind, RewindRequest};
 use crate::serving::pushes::{
     self, Adoption, ClosedState, OpenOutcome, OpenPush, OpenPushRequest, PushEntry, PushHandle,
     turn,
@@ -372,13 +373,21 @@ on_each_engine! {
         assert_eq!(query_i64(db, most_packs).await, before);
 
         let unpacked_bytes = ByteSize::gib(5);
-        let stats = PackStats { packs: 3, loose: 4, indexed: true, unpacked_bytes, base: None };
+        let stats = PackStats {
+            packs: 3,
+            loose: 4,
+            indexed: true,
+            unpacked_bytes,
+            old_packs: 1,
+            base: None,
+        };
         let largest = ByteSize::new(3_000_002);
         push(pushes::ReplicaSizes { largest, pack_stats: vec![(on[1], stats)] }).await;
         let reported = r"
             SELECT count(*)
               FROM replicas
-             WHERE packs = 3 AND loose = 4 AND indexed AND unpacked_bytes = 5368709120";
+             WHERE packs = 3 AND loose = 4 AND indexed AND unpacked_bytes = 5368709120
+               AND old_packs = 1";
         assert_eq!(query_i64(db, reported).await, 1);
         assert_eq!(replica(db, id, on[1]).await.bytes, largest, "written with the statistics");
     }
@@ -639,6 +648,49 @@ on_each_engine! {
                 .unwrap()
         );
         assert_eq!(in_sync(db, id, &on).await, [true, false, true]);
+    }
+
+    async fn rewind_fences_an_open_push_but_yields_to_a_committed_one(db) {
+        let on = fileservers(db, 3).await;
+        let row = repository(db, "r", 3, &on).await;
+        let id = row.id;
+        let request = async |version| {
+            let request = RewindRequest {
+                backup_point: "p".to_owned(),
+                allow_unauthenticated: false,
+                replaces_version: Some(version),
+            };
+            rewind::request(db, id, &request, &[]).await.unwrap();
+        };
+        let commit = async |push| {
+            pushes::commit(db, push, &test_checksum(2), &on, ByteSize::ZERO).await.unwrap()
+        };
+        let change = Rewind {
+            repository: id,
+            epoch: row.repair_epoch,
+            point: "p",
+            point_version: 1,
+            checksum: test_checksum(9),
+            next_version: 3,
+            by: "w",
+        };
+
+        request(1).await;
+        assert!(commit(closing(id, &opened(db, id, 1, &on).await)).await);
+        assert_eq!(rewind::apply(db, &change).await.unwrap(), WriteOutcome::RepositoryChanged);
+
+        request(2).await;
+        let open = closing(id, &opened(db, id, 2, &on).await);
+        assert_eq!(rewind::apply(db, &change).await.unwrap(), WriteOutcome::Written);
+        assert!(!commit(open).await);
+        assert_eq!(version(db, id).await, 4, "a replica may have committed version 3");
+        assert_eq!(in_sync(db, id, &on).await, [false; 3]);
+
+        request(4).await;
+        assert_eq!(rewind::pending(db, id).await.unwrap().unwrap().replaces_version, None);
+        assert_eq!(pushes::pending_adoption(db, id).await.unwrap(), None);
+        rewind::close(db, id, "p").await.unwrap();
+        assert_eq!(rewind::pending(db, id).await.unwrap(), None);
     }
 
     async fn operator_adopts_state_of_one_replica(db) {

@@ -1,16 +1,13 @@
 //! Tests of rebuilding database rows from the replicas on disk.
 
 use trued_model::ByteSize;
-use trued_model::branch_rules::BranchRule;
 use trued_model::fleet::ObjectFormat;
 use trued_model::id::{FileserverId, RepositoryId};
-use trued_model::labels::LabelChange;
 
 use super::{execute, fileservers, on_each_engine, query_i64, repository, test_checksum};
-use crate::policy::branch_rules;
 use crate::rebuild::{RestoredReplica, RestoredRepository, RollForward, restore, roll_forward};
 use crate::storage::inventory::{InventoryDiff, record};
-use crate::storage::{removal_markers, repositories};
+use crate::storage::repositories;
 
 fn restored(id: i64, name: &str, on: &[FileserverId]) -> RestoredRepository {
     let replicas = on.iter().enumerate().map(|(index, &fileserver_id)| RestoredReplica {
@@ -36,28 +33,6 @@ fn restored(id: i64, name: &str, on: &[FileserverId]) -> RestoredRepository {
 }
 
 on_each_engine! {
-    async fn label_rules_cover_restored_repositories(db) {
-        let on = fileservers(db, 2).await;
-        let rule = BranchRule {
-            name: "prod".to_owned(),
-            labels: LabelChange::parse(&["tier=prod"]).unwrap().set,
-            refs: vec!["refs/**".to_owned()],
-            ..BranchRule::default()
-        };
-        branch_rules::set(db, &rule).await.unwrap();
-        let before = branch_rules::current(db).await.unwrap();
-        restore(db, &[restored(800, "a", &on)], true).await.unwrap();
-        assert_eq!(branch_rules::current(db).await.unwrap(), before);
-
-        restore(db, &[restored(900, "b", &on)], false).await.unwrap();
-        restore(db, &[restored(905, "c", &on)], false).await.unwrap();
-        let after = branch_rules::current(db).await.unwrap();
-        assert_eq!(after.rules[0].unlabelled, Some(RepositoryId(900)..=RepositoryId(905)));
-        assert!(after.version > before.version);
-        branch_rules::set(db, &rule).await.unwrap();
-        assert_eq!(branch_rules::current(db).await.unwrap().rules, [rule]);
-    }
-
     async fn removed_repository_is_restored_as_removed(db) {
         let on = fileservers(db, 2).await;
         let all = [
@@ -100,30 +75,6 @@ on_each_engine! {
         assert_eq!(query_i64(db, audited).await, 1);
     }
 
-    async fn acknowledging_marker_keeps_later_undelete_queued(db) {
-        let on = fileservers(db, 2).await;
-        let id = repository(db, "a", 2, &on).await.id;
-        repositories::remove(db, id).await.unwrap();
-        let removals = removal_markers::pending(db, id..=id).await.unwrap();
-        repositories::undelete(db, id, "a").await.unwrap();
-        removal_markers::acknowledge(db, &removals[0]).await.unwrap();
-        let undeletes = removal_markers::pending(db, id..=id).await.unwrap();
-        assert_eq!(undeletes.len(), 2);
-        for pending in &undeletes {
-            assert!(
-                !pending.marker.removed
-                    && pending.marker.changed_at > removals[0].marker.changed_at
-            );
-            removal_markers::acknowledge(db, pending).await.unwrap();
-        }
-        assert_eq!(query_i64(db, "SELECT count(*) FROM removal_markers").await, 0);
-
-        repositories::remove(db, id).await.unwrap();
-        execute(db, "DELETE FROM replicas WHERE fileserver_id = 1").await;
-        removal_markers::delete_orphaned(db).await.unwrap();
-        assert_eq!(query_i64(db, "SELECT count(*) FROM removal_markers").await, 1);
-    }
-
     async fn restores_unknown_repositories_with_unique_names(db) {
         let on = fileservers(db, 2).await;
         let existing = repository(db, "there", 2, &on).await;
@@ -163,6 +114,7 @@ on_each_engine! {
         assert_eq!(row.checksum, Some(test_checksum(9)));
         assert_eq!(row.replication_factor, 2);
         assert_eq!(row.voter_count, 2);
+        assert_eq!(row.record_version, 0, "its labels are unknown");
         assert_eq!(row.version, 7);
         assert_eq!(row.bytes, ByteSize::new(5));
         assert_eq!(row.push_epoch, 4);

@@ -143,6 +143,7 @@ on_each_engine! {
                 loose: 3,
                 indexed: true,
                 unpacked_bytes: ByteSize::new(40),
+                old_packs: 0,
                 base: None,
             }),
             ..measured(on, Some(test_checksum(1)))

@@ -509,6 +509,18 @@ pub async fn blockers(
     db.read(sql).bind(id).bind(limit).bind(&ignored).bind(window).fetch_all().await
 }
 
+/// Returns the fileservers that were declared lost and are not retired yet.
+pub async fn lost(db: &Database) -> Result<Vec<FileserverId>> {
+    db.read(
+        r"/* drains::lost */
+          SELECT id
+            FROM fileservers
+           WHERE lost_at IS NOT NULL AND intent = 'evacuate'",
+    )
+    .scalars()
+    .await
+}
+
 /// Deletes replica rows of lost fileservers for one batch of repositories with IDs above `after`. A
 /// row is deleted only if the replication factor is met by live, in-sync, verified replicas on
 /// countable online fileservers. The row of a removed repository stays while it is in sync and a
@@ -518,20 +530,10 @@ pub async fn delete_lost_replicas(
     db: &Database,
     after: RepositoryId,
 ) -> Result<(u64, Option<RepositoryId>)> {
-    let lost: Vec<FileserverId> = db
-        .read(
-            r"/* drains::lost */
-              SELECT id
-                FROM fileservers
-               WHERE lost_at IS NOT NULL AND intent = 'evacuate'",
-        )
-        .scalars()
-        .await?;
-
     // Query each fileserver separately: a single query scanned all replicas, even though usually no
     // fileserver is lost.
     let mut stored = BTreeSet::new();
-    for id in lost {
+    for id in lost(db).await? {
         stored.extend(repositories_page(db, id, after).await?);
     }
     let batch_size = usize::try_from(BATCH_SIZE).unwrap_or(usize::MAX);

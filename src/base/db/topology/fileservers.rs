@@ -518,10 +518,14 @@ pub async fn record_assessments(db: &Database, assessments: &[HealthAssessment])
 /// Records the agent's start ID and the inventory generation that was compared, and adopts the
 /// reported `root_id`. Lowers `inventory_drift` rows with a higher generation, left from before an
 /// agent restart, because verification could otherwise never clear them.
+///
+/// A comparison of the changes `since` a generation counts only if the database has reached that
+/// one. After a failover it may not have, and the gap shows what it has lost.
 pub async fn record_inventory_comparison(
     db: &Database,
     id: FileserverId,
     start_id: &str,
+    since: Option<i64>,
     generation: i64,
 ) -> Result<()> {
     let mut tx = Tx::begin(db).await?;
@@ -532,11 +536,14 @@ pub async fn record_inventory_comparison(
                  inventory_generation = $3,
                  root_id = COALESCE(seen_root_id, root_id),
                  disk_token = NULL
-           WHERE id = $1",
+           WHERE id = $1
+             AND (CAST($4 AS BIGINT) IS NULL
+                  OR (compared_start_id = $2 AND inventory_generation >= $4))",
     )
     .bind(id)
     .bind(start_id)
     .bind(generation)
+    .bind(since)
     .execute()
     .await?;
 

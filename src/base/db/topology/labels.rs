@@ -4,12 +4,14 @@ use std::collections::BTreeMap;
 
 use sqlx::error::ErrorKind;
 use trued_model::audit::AuditAction;
+use trued_model::id::RepositoryId;
 use trued_model::labels::{LabelChange, Labels};
 
 use crate::access::audit::AuditEvent;
 use crate::engine::transaction::{Tx, retry_conflicts};
 use crate::engine::values::Ids;
 use crate::policy::{fleet_settings, restrictions};
+use crate::storage::records;
 use crate::{Database, DatabaseError, Result};
 
 /// The kind of object that carries labels.
@@ -95,8 +97,9 @@ async fn try_update(db: &Database, update: &LabelUpdate<'_>) -> Result<Vec<Relab
     }
 
     if owner == LabelOwner::Repository {
-        let relabelled = Ids(changed.iter().map(|object| object.id).collect());
-        restrictions::forget(&mut tx, &relabelled).await?;
+        let relabelled: Vec<_> = changed.iter().map(|object| RepositoryId(object.id)).collect();
+        records::mark_changed(&mut tx, &relabelled).await?;
+        restrictions::forget(&mut tx, &Ids::of(&relabelled)).await?;
     }
 
     for object in &changed {
@@ -156,12 +159,7 @@ impl LabelOwner {
                   FROM fileserver_labels
                  WHERE fileserver_id {IN $1}"
             }
-            Self::Repository => {
-                r"/* labels::of_repositories */
-                SELECT repository_id, key, value
-                  FROM repository_labels
-                 WHERE repository_id {IN $1}"
-            }
+            Self::Repository => records::LABELS,
         }
     }
 

@@ -17,7 +17,7 @@ fn labels(items: &[&str]) -> Labels {
 }
 
 fn selected(rules: Vec<BranchRule>) -> RepositoryRules {
-    BranchRules { version: 1, rules }.select(RepositoryId(1), "a", &Labels::default())
+    BranchRules { version: 1, rules }.select("a", &Labels::default())
 }
 
 /// An empty value stands for a missing ref.
@@ -36,22 +36,14 @@ fn depends_on(verdict: &RuleVerdict, name: &str) -> bool {
 }
 
 #[test]
-fn selects_by_name_and_all_labels_or_lost_labels() {
+fn selects_by_name_and_all_labels() {
     let mut rule = rule("r", "refs/heads/main");
     rule.repositories = strings(&["team/*"]);
     rule.labels = labels(&["tier=prod", "audited"]);
     let all = labels(&["tier=prod", "audited", "other=1"]);
-    let id = RepositoryId(5);
-    assert!(rule.applies_to(id, "team/a", &all));
-    assert!(!rule.applies_to(id, "team/a/b", &all));
-    assert!(!rule.applies_to(id, "team/a", &labels(&["tier=prod"])));
-
-    rule.assume_labels(&(RepositoryId(2)..=RepositoryId(3)));
-    rule.assume_labels(&(id..=id));
-    assert_eq!(rule.unlabelled, Some(RepositoryId(2)..=id));
-    assert!(rule.applies_to(id, "team/a", &Labels::default()));
-    assert!(!rule.applies_to(id, "other/a", &Labels::default()));
-    assert!(!rule.applies_to(RepositoryId(6), "team/a", &Labels::default()));
+    assert!(rule.applies_to("team/a", &all));
+    assert!(!rule.applies_to("team/a/b", &all));
+    assert!(!rule.applies_to("team/a", &labels(&["tier=prod"])));
 }
 
 #[test]
@@ -212,12 +204,11 @@ fn unknown_restrictions_are_unreadable() {
 }
 
 #[test]
-fn adopted_label_rules_that_the_database_lacks_cover_every_repository() {
-    let by_label = |name| BranchRule { labels: labels(&["tier=prod"]), ..rule(name, "refs/**") };
-    let behind = BranchRules { version: 1, rules: vec![by_label("known")] };
-    let rules = vec![by_label("known"), by_label("new"), rule("plain", "refs/**")];
-    let adopted = BranchRules { version: 5, rules }.adopted_by(&behind, RepositoryId(9));
-    let ranges: Vec<_> = adopted.rules.into_iter().map(|rule| rule.unlabelled).collect();
-    assert_eq!(ranges, [None, Some(RepositoryId(0)..=RepositoryId(9)), None]);
-    assert_eq!(adopted.version, 6);
+fn rules_of_an_older_root_are_readable_unless_damaged() {
+    let expected = BranchRules { version: 7, rules: vec![rule("r", "refs/**")] };
+    let rules = expected.to_json().replace("[{", "[{\"unlabelled\":null,");
+    let digest = blake3::hash(&[&7_i64.to_be_bytes(), rules.as_bytes()].concat()).to_string();
+    let text = serde_json::json!({ "version": 7, "rules": rules, "digest": digest }).to_string();
+    assert_eq!(BranchRules::from_root_file(&text), Some(expected));
+    assert_eq!(BranchRules::from_root_file(&text.replace("refs/", "reft/")), None);
 }

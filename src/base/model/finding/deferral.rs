@@ -86,6 +86,8 @@ pub enum Deferral {
     },
     /// The step would remove a zone's only replica, although another zone has several.
     LastInZone,
+    /// A rebuild found no record of the repository, so its labels are unknown.
+    Unrecorded,
     /// No reachable replica has the authoritative checksum.
     NoSource,
     /// No fileserver is eligible for the new replica.
@@ -253,6 +255,7 @@ impl std::fmt::Display for Deferral {
                  the replication factor is {replication_factor}",
                 format_count(*allowed, "healthy replica")
             ),
+            Self::Unrecorded => f.write_str(crate::record::UNRECORDED_REFUSAL),
             Self::LastInZone => f.write_str("it is its zone's only replica; another zone has more"),
             Self::NoSource => f.write_str("no reachable replica has the authoritative checksum"),
             Self::NoDestination { causes } => write_no_destination(f, causes),

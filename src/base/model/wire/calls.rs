@@ -14,17 +14,18 @@ use super::read::{FailureReport, InspectRequest, InspectResponse, RefState};
 use super::route::Method::{Delete, Get, Post, Put};
 use super::route::{Call, Empty, Progress, Raw, Route};
 use super::{
-    AgentStatus, BranchRulesCopy, ChecksumRequest, ChecksumResponse, CopyResponse, ForkRequest,
+    AgentStatus, ChecksumRequest, ChecksumResponse, CopyResponse, DescriptionUpdate, ForkRequest,
     ForkResponse, ImportRequest, ImportResponse, InventoryPage, Manifest, PackResponse,
     PruneRequest, PruneResponse, PurgeRequest, PurgeResponse, QuarantinePage, QuarantineRequest,
     QuarantineResponse, ReadinessReport, RepackResponse, ReplicaIdentity, ReplicateRequest,
     ResyncRequest, SalvageRequest, ScrubRequest, SignedKeyList, TrustedComponents, VerifyResponse,
     scope,
 };
-use crate::branch_rules::MAX_RULES_BYTES;
-use crate::contents::{ContentsPage, EpochsResponse, RemovalMarker};
+use crate::contents::{ContentsPage, EpochsResponse};
+use crate::fleet_description::MAX_DESCRIPTION_BYTES;
 use crate::grant::{Action, Endpoint};
 use crate::id::RepositoryId;
+use crate::record::SignedRecord;
 use crate::traffic::{QuotaOverride, TrafficMinute};
 
 /// Timeout for calls that measure a replica's size.
@@ -109,27 +110,27 @@ impl Call for PutQuotaOverrides {
     type Response = Empty;
 }
 
-/// Reads the agent's copy of the branch rules from disk. A damaged copy is an error.
+/// Reads the agent's copy of the fleet description from disk, or an older root's branch rules.
 #[derive(Debug)]
-pub struct GetBranchRules;
+pub struct GetDescription;
 
-impl Call for GetBranchRules {
-    const ROUTE: Route = Route::new(Get, "/v1/branch-rules", Action::Observe);
+impl Call for GetDescription {
+    const ROUTE: Route = Route::new(Get, "/v1/description", Action::Observe);
     type Scope = scope::Fileserver;
     type Request = Empty;
-    type Response = Option<BranchRulesCopy>;
+    type Response = Option<String>;
 }
 
-/// Durably replaces the agent's copy of the branch rules, unless that is at least as new.
+/// Durably replaces the agent's copy of the fleet description.
 #[derive(Debug)]
-pub struct PutBranchRules;
+pub struct PutDescription;
 
-impl Call for PutBranchRules {
-    // Escaping the rules as a string can double their size.
-    const ROUTE: Route = Route::new(Put, "/v1/branch-rules", Action::Configure)
-        .max_request_bytes(4 * MAX_RULES_BYTES);
+impl Call for PutDescription {
+    // Escaping the text as a string can double its size.
+    const ROUTE: Route = Route::new(Put, "/v1/description", Action::Configure)
+        .max_request_bytes(2 * MAX_DESCRIPTION_BYTES);
     type Scope = scope::Fileserver;
-    type Request = BranchRulesCopy;
+    type Request = DescriptionUpdate;
     type Response = Empty;
 }
 
@@ -202,15 +203,17 @@ impl Call for PutIdentity {
     type Response = Empty;
 }
 
-/// Stores a removal marker next to a replica.
+/// Stores records next to their replicas. Returns the repositories whose write failed.
 #[derive(Debug)]
-pub struct PutRemovalMarker;
+pub struct PutRecords;
 
-impl Call for PutRemovalMarker {
-    const ROUTE: Route = Route::new(Put, "/v1/repositories/{id}/removal", Action::Configure);
-    type Scope = RepositoryId;
-    type Request = RemovalMarker;
-    type Response = Empty;
+impl Call for PutRecords {
+    const ROUTE: Route = Route::new(Put, "/v1/records", Action::Configure)
+        .timeout(Duration::from_secs(10))
+        .max_request_bytes(64 * 1024 * 1024);
+    type Scope = scope::Fileserver;
+    type Request = Vec<SignedRecord>;
+    type Response = Vec<RepositoryId>;
 }
 
 // Checks and repairs
@@ -301,13 +304,26 @@ impl Call for Resync {
     type Response = Progress<CopyResponse>;
 }
 
+/// Adds the pack in the body to the staged input of the next [`Salvage`]. It may be thin, with
+/// bases in the earlier ones. An invalid pack is a `BadRequest`.
+#[derive(Debug)]
+pub struct UploadBackupPack;
+
+impl Call for UploadBackupPack {
+    const ROUTE: Route = Route::new(Put, "/v1/repositories/{id}/salvage/pack", Action::Repair);
+    type Scope = scope::Epoch;
+    type Request = PackQuery;
+    type Response = PackResponse;
+}
+
 /// Rebuilds a replica from the valid objects of several corrupt replicas. Reports corruption if
 /// they are incomplete even together.
 #[derive(Debug)]
 pub struct Salvage;
 
 impl Call for Salvage {
-    const ROUTE: Route = Route::new(Post, "/v1/repositories/{id}/salvage", Action::Repair);
+    const ROUTE: Route = Route::new(Post, "/v1/repositories/{id}/salvage", Action::Repair)
+        .max_request_bytes(MAX_IMPORT_REFS_BYTES);
     type Scope = scope::Epoch;
     type Request = SalvageRequest;
     type Response = Progress<CopyResponse>;
@@ -507,6 +523,17 @@ pub struct ListRefs;
 
 impl Call for ListRefs {
     const ROUTE: Route = Route::new(Get, "/v1/repositories/{id}/refs", Action::Read);
+    type Scope = RepositoryId;
+    type Request = Empty;
+    type Response = Raw;
+}
+
+/// Like [`ListRefs`], but omits damaged refs instead of failing. Only a salvage may use the result.
+#[derive(Debug)]
+pub struct ListReadableRefs;
+
+impl Call for ListReadableRefs {
+    const ROUTE: Route = Route::new(Get, "/v1/repositories/{id}/readable-refs", Action::Read);
     type Scope = RepositoryId;
     type Request = Empty;
     type Response = Raw;

@@ -1,5 +1,6 @@
 //! Requests and results of the calls that copy a replica from one fileserver to another.
 
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::PackStats;
@@ -40,6 +41,9 @@ pub struct ResyncRequest {
     /// suspects no damage, it has only missed pushes, and is checked as with `incremental`.
     #[serde(default)]
     pub last_in_sync: Option<Checksum>,
+    /// Former ref targets that an undo needs. Their history is fetched too, if the source has it.
+    #[serde(default)]
+    pub keep: Vec<String>,
 }
 
 /// Rebuilds a replica from the valid objects of several corrupt replicas.
@@ -55,6 +59,13 @@ pub struct SalvageRequest {
     pub bytes_per_second: i64,
     /// One signed repair grant per other replica, naming that replica as its source.
     pub source_grants: Vec<String>,
+    /// The [ref listing](super) of a backup point, or nothing. It may be outdated.
+    #[serde(default, with = "super::import::base64_text")]
+    pub backup_refs: Bytes,
+    /// Whether the uploaded backup packs are a source. They may contain purged objects, so only
+    /// reachable ones are taken from them.
+    #[serde(default)]
+    pub uses_backup: bool,
 }
 
 /// Creates a new replica from the source named in the grant.

@@ -20,6 +20,9 @@ pub struct InventoryEntry {
     /// The last committed version stored next to the replica, or 0 if unknown.
     #[serde(default)]
     pub version: i64,
+    /// The version of the stored repository record, or 0 if it is unknown or has never changed.
+    #[serde(default)]
+    pub record_version: i64,
 }
 
 /// One page of inventory entries with a generation above `since`, ordered by repository ID and

@@ -94,6 +94,9 @@ pub struct PackStats {
     /// bitmap, or else the largest. Cruft packs and packs that await deletion do not count.
     /// Neither do a base and a shared top-up, beside which the main pack is the last one repacked.
     pub unpacked_bytes: ByteSize,
+    /// Number of packs that a repack has replaced, and that await deletion.
+    #[serde(default)]
+    pub old_packs: i64,
     /// The base that the replica links. The replica's size includes it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub base: Option<SharedBase>,

@@ -52,9 +52,9 @@ pub struct AgentStatus {
     /// Digest of the quota overrides. See [`overrides_digest`](crate::traffic::overrides_digest).
     #[serde(default)]
     pub quotas_digest: String,
-    /// Version of the agent's copy of the branch rules, or 0 if it has none.
+    /// Digest of the agent's copy of the fleet description, if it has one.
     #[serde(default)]
-    pub branch_rules_version: i64,
+    pub description_digest: Option<String>,
     /// The key that the agent uses.
     pub public_key: PublicKey,
     /// Stale git lock files removed since startup.

@@ -8,12 +8,12 @@ use crate::validate::check_name;
 use serde_json::json;
 use trued_api_types::{
     BranchRuleDefinition, BranchRuleDetails, BranchRuleList, BranchRuleQuery, ChangeResponse,
-    RemoveBranchRuleRequest, RepositoryIdRange, SetBranchRuleRequest,
+    RemoveBranchRuleRequest, SetBranchRuleRequest,
 };
 use trued_db::policy::branch_rules;
 use trued_db::topology::labels::{self, LabelOwner};
 use trued_model::audit::AuditAction;
-use trued_model::branch_rules::{BranchRule, BranchRules};
+use trued_model::branch_rules::BranchRule;
 use trued_model::operator::Operator;
 
 /// Lists all rules, or those that apply to one repository.
@@ -23,7 +23,7 @@ pub async fn list(admin: &Admin, query: BranchRuleQuery) -> Result<BranchRuleLis
         let repository = find_repository(admin, name).await?;
         let found = labels::of(&admin.db, LabelOwner::Repository, vec![repository.id.0]).await?;
         let labels = found.into_values().next().unwrap_or_default();
-        rules.retain(|rule| rule.applies_to(repository.id, &repository.name, &labels));
+        rules.retain(|rule| rule.applies_to(&repository.name, &labels));
     }
     Ok(BranchRuleList { rules: rules.into_iter().map(details).collect() })
 }
@@ -44,9 +44,8 @@ pub async fn set(
         allow_force_push: definition.allow_force_push,
         allow_deletion: definition.allow_deletion,
         users: definition.users,
-        unlabelled: None,
     };
-    let mut rules = rules_to_change(admin).await?;
+    let mut rules = branch_rules::current(&admin.db).await?;
     let old = rules.rules.iter().find(|old| old.name == name).cloned();
     if old.as_ref() == Some(&rule) {
         return Ok(unchanged(format!("branch rule {name} is unchanged")));
@@ -73,7 +72,7 @@ pub async fn remove(
     let RemoveBranchRuleRequest { name, reason, dry_run } = request;
     check_name("a branch rule", &name)?;
     let missing = || unchanged(format!("there is no branch rule {name}"));
-    let rules = rules_to_change(admin).await?;
+    let rules = branch_rules::current(&admin.db).await?;
     let Some(old) = rules.rules.iter().find(|old| old.name == name) else { return Ok(missing()) };
 
     let change = Change::new(&admin.db, &operator.name, reason.as_deref(), dry_run);
@@ -87,29 +86,14 @@ pub async fn remove(
     change.apply(format!("branch rule {name} would be removed"), write).await
 }
 
-/// Returns the rules, unless the database is behind the fileservers. A change would then overwrite
-/// the only copies of the newer rules.
-async fn rules_to_change(admin: &Admin) -> Result<BranchRules, AdminError> {
-    // The database is read last, so that a concurrent change does not make it look older.
-    let newest = admin.storage.newest_branch_rules_version().await?;
-    let rules = branch_rules::current(&admin.db).await?;
-    if newest > rules.version {
-        return Err(AdminError::unsafe_now(
-            "the fileservers have newer branch rules than the database",
-        )
-        .hint("restore them with `trued inventory rebuild`"));
-    }
-    Ok(rules)
-}
-
 /// Copies a committed change to the fileservers, and returns the response.
 async fn deliver(admin: &Admin, message: String) -> ChangeResponse {
-    if admin.storage.deliver_branch_rules().await.is_ok_and(|stored| stored > 0) {
+    if admin.storage.deliver_description().await.is_ok_and(|stored| stored > 0) {
         return changed(message);
     }
     changed(format!(
-        "{message}; a rebuild of the database would lose this change until a fileserver is \
-         reachable"
+        "{message}; a rebuild of the database would lose this change until a fileserver has \
+         stored it; see `trued status`"
     ))
 }
 
@@ -124,8 +108,5 @@ fn details(rule: BranchRule) -> BranchRuleDetails {
             allow_deletion: rule.allow_deletion,
             users: rule.users,
         },
-        unlabelled: rule
-            .unlabelled
-            .map(|ids| RepositoryIdRange { first: *ids.start(), last: *ids.end() }),
     }
 }

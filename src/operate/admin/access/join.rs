@@ -9,7 +9,7 @@ use crate::error::AdminError;
 use crate::state::Admin;
 use crate::validate::{check_key, check_name, normalize_url};
 use serde_json::json;
-use trued_api_types::{FleetMembership, JoinRequest, JoiningFileserver};
+use trued_api_types::{JoinRequest, JoinResponse, JoiningFileserver};
 use trued_db::Database;
 use trued_db::access::components;
 use trued_db::access::tokens::{self, TokenRow};
@@ -39,7 +39,7 @@ pub async fn join(
     admin: &Admin,
     public_key: PublicKey,
     request: JoinRequest,
-) -> Result<FleetMembership, AdminError> {
+) -> Result<JoinResponse, AdminError> {
     let JoinRequest { token, name, role, fileserver, fleet } = request;
     // The client is not authenticated yet, so it gets no details of a failure.
     let token = tokens::by_hash::<JoinScope>(&admin.db, &digest(&token))
@@ -75,7 +75,12 @@ pub async fn join(
     {
         check_same_location(&admin.db, &component.name, &requested).await?;
     }
-    Ok(membership)
+    let keys = &admin.recovery_keys;
+    let recovery_keys = match role {
+        Role::Controller | Role::Worker => keys.signing_key().is_ok().then(|| keys.to_file()),
+        Role::Router | Role::Agent => None,
+    };
+    Ok(JoinResponse { membership, recovery_keys })
 }
 
 /// Checks that a repeated request has the rack and URL with which the fileserver is registered.

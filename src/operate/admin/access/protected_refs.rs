@@ -9,7 +9,6 @@ use trued_db::policy::branch_rules;
 use trued_db::topology::labels::{self, LabelOwner, Relabelled};
 use trued_model::branch_rules::{RepositoryRules, RuleVerdict};
 use trued_model::fleet::Repository;
-use trued_model::id::RepositoryId;
 use trued_model::operator::{Operator, OperatorRole};
 use trued_model::push::HEAD;
 use trued_model::wire::push::RefCommand;
@@ -53,8 +52,8 @@ pub(crate) async fn check_labels(
     repositories: &[Relabelled],
 ) -> Result<(), AdminError> {
     for rule in branch_rules::current(&admin.db).await?.rules {
-        for Relabelled { id, name, before, after } in repositories {
-            let applies = |labels| rule.applies_to(RepositoryId(*id), name, labels);
+        for Relabelled { name, before, after, .. } in repositories {
+            let applies = |labels| rule.applies_to(name, labels);
             if applies(before) && !applies(after) {
                 let why = format!("the branch rule {} would no longer protect {name}", rule.name);
                 return require_admin(operator, why);
@@ -75,7 +74,7 @@ async fn binding_rules(
     }
     let found = labels::of(&admin.db, LabelOwner::Repository, vec![repository.id.0]).await?;
     let labels = found.into_values().next().unwrap_or_default();
-    Ok(branch_rules::current(&admin.db).await?.select(repository.id, &repository.name, &labels))
+    Ok(branch_rules::current(&admin.db).await?.select(&repository.name, &labels))
 }
 
 fn require_admin(operator: &Operator, why: String) -> Result<(), AdminError> {

@@ -6,7 +6,8 @@ use crate::lookup::find_repository;
 use crate::state::Admin;
 use serde_json::json;
 use trued_api_types::{BackupRequest, BackupStatus, ChangeResponse};
-use trued_db::storage::backups::{self, BackupKind};
+use trued_db::serving::pushes::rewind;
+use trued_db::storage::backups::{self, BackupKind, Chain};
 use trued_model::Timestamp;
 use trued_model::audit::AuditAction;
 use trued_model::fleet::Repository;
@@ -57,13 +58,20 @@ pub(crate) async fn status(
     }
     let chains = backups::chains(&admin.db, id).await?;
     let newest = chains.iter().rfind(|chain| chain.points > 0);
+    let awaits_refill = newest.is_some_and(Chain::awaits_refill);
+    let newest = newest.filter(|chain| !chain.predates_store);
+    // The database stores 0 if no trial restore has run or the last one failed.
+    let verified = newest.filter(|chain| chain.verified_at > Timestamp::EPOCH);
+    let points = newest.map_or(0, |chain| chain.points);
     Ok(Some(BackupStatus {
-        due: backups::pending(&admin.db, id).await?.is_some(),
+        due: awaits_refill || backups::pending(&admin.db, id).await?.is_some(),
         backed_up_at: newest.map(|chain| chain.backed_up_at),
         version: newest.map(|chain| chain.version),
-        // The database stores 0 if no trial restore has run or the last one failed.
-        verified_at: newest.map(|chain| chain.verified_at).filter(|at| *at > Timestamp::EPOCH),
+        verified_point: verified.and_then(|chain| chain.verified_point.clone()),
+        verified_at: verified.map(|chain| chain.verified_at),
+        unverified_points: verified.map_or(points, |chain| chain.unverified_points),
         error: chains.iter().rev().find_map(|chain| chain.error.clone()),
         chains: chains.len(),
+        restoring: rewind::pending(&admin.db, id).await?.map(|request| request.backup_point),
     }))
 }

@@ -1,4 +1,5 @@
 //! Operation that compares a streamed ref list with a repository by checksum. Nothing is stored.
+//! It fails if the repository is down.
 
 use crate::error::AdminError;
 use crate::state::Admin;
@@ -7,6 +8,7 @@ use trued_api_types::{CompareQuery, CompareResponse};
 use trued_db::storage::repositories;
 use trued_model::checksum::{Checksum, ChecksumBuilder, ChecksumKey, RefTarget};
 use trued_model::fleet::ObjectFormat;
+use trued_model::push::RefUpdateError;
 use trued_runtime::body::ByteStream;
 
 /// Maximum length in bytes of a line (a ref name and its target).
@@ -29,7 +31,16 @@ pub async fn compare(
     let object_format = Some(repository.object_format);
     let same =
         repository.object_format == query.object_format && repository.checksum == Some(checksum);
-    let is_empty = !same && admin.storage.is_empty(repository.id).await?;
+    // The database keeps the checksum even when every replica is gone, so one must answer.
+    let is_empty = match admin.storage.is_empty(repository.id).await {
+        Err(RefUpdateError::NoAuthoritativeReplica) => {
+            return Err(AdminError::refused(format!(
+                "no replica serves {name}: see `trued why {name}`, or restore it with \
+                 `trued backup restore {name} --in-place`"
+            )));
+        }
+        result => result? && !same,
+    };
     Ok(CompareResponse { exists: true, same, is_empty, object_format })
 }
 

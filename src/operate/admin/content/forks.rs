@@ -3,7 +3,7 @@
 use crate::change::{Change, changed, unchanged};
 use crate::content::repositories::summarize;
 use crate::content::strict_rules::{self, Proposed};
-use crate::content::{BRANCH_PREFIX, storage_limits};
+use crate::content::{BRANCH_PREFIX, recovery, storage_limits};
 use crate::error::AdminError;
 use crate::lookup::{find_active_repository, find_repository};
 use crate::pagination::truncate_page;
@@ -39,6 +39,7 @@ pub async fn create(
     source: String,
     request: ForkRepositoryRequest,
 ) -> Result<ChangeResponse, AdminError> {
+    recovery::check_writable(admin).await?;
     check_request(admin, &request).await?;
     let source = find_active_repository(admin, &source).await?;
     let notice = strict_rule_notice(admin, &source, &request).await?;
@@ -123,7 +124,12 @@ fn short_branch(branch: &str) -> Result<&str, AdminError> {
     }
 }
 
-fn explain_failure(error: ForkError, source: &str, name: &str, branch: Option<&str>) -> AdminError {
+pub(super) fn explain_failure(
+    error: ForkError,
+    source: &str,
+    name: &str,
+    branch: Option<&str>,
+) -> AdminError {
     let message = format!("cannot fork {source}: {error}");
     match error {
         ForkError::SourceNotFound => AdminError::not_found(message),

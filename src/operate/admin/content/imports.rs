@@ -1,14 +1,15 @@
-//! Operations that create a repository from a client's stream, and abandon an unfinished one.
+//! Operation that creates a repository from a client's stream.
 
-use crate::change::{Change, changed};
-use crate::content::storage_limits;
+use crate::change::Change;
 use crate::content::upload_body::UploadBody;
+use crate::content::{recovery, storage_limits};
 use crate::error::AdminError;
 use crate::state::Admin;
 use crate::validate::{check_minimum_factor, check_new_repository_name, check_replication_factor};
 use serde_json::json;
 use std::collections::BTreeSet;
-use trued_api_types::{ChangeResponse, ImportQuery, ImportResult, ImportTarget};
+use std::time::Duration;
+use trued_api_types::{ImportQuery, ImportResult, ImportTarget};
 use trued_db::policy::fleet_settings;
 use trued_db::storage::repositories;
 use trued_db::topology::fileservers;
@@ -16,17 +17,21 @@ use trued_model::ByteSize;
 use trued_model::audit::AuditAction;
 use trued_model::checksum::RefTarget;
 use trued_model::fleet::ObjectFormat;
-use trued_model::id::{FileserverId, RepositoryId};
+use trued_model::id::FileserverId;
 use trued_model::labels::{LabelChange, Labels};
-use trued_model::operator::Operator;
+use trued_model::operator::{Operator, OperatorRole};
 use trued_model::placement::NewRepository;
 use trued_model::push::RefListing;
+use trued_model::record::RepositoryRecord;
 use trued_replication::creation::import::{ImportError, Imported, Remedy, Shortfall};
 use trued_replication::creation::{Creation, PlacementError, Upload};
 use trued_runtime::body::ByteStream;
 
 /// Bytes of memory per byte of the ref list, which the calls to all agents share.
 const REF_LIST_OVERHEAD: usize = 1;
+
+/// How long an import waits for another one of its name.
+const TURN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Creates a repository. `body` is HEAD and the refs in the `model::wire` format, followed by a
 /// pack of all reachable objects.
@@ -51,18 +56,36 @@ async fn create(
     body: &mut UploadBody,
 ) -> Result<ImportResult, AdminError> {
     let creator = &admin.creator;
-    let repository = describe(admin, name, query).await?;
+    let record = match query.record {
+        Some(length) => Some(read_record(operator, body, length).await?),
+        None => None,
+    };
+    let repository = describe(admin, name, query, record.as_ref()).await?;
     let factor = repository.replication_factor;
     let fleet = fileservers::all(&admin.db).await?;
+    if record.is_some() {
+        Box::pin(recovery::check_parent_is_known(admin, &repository)).await?;
+        Box::pin(recovery::check_locations_are_known(admin, &repository, &fleet)).await?;
+    }
     let creation = Creation::new(repository, &*creator.placement, &fleet).await;
     let creation = creation.map_err(|error| cannot_place(name, &error))?;
-    let creation = creation.after_failures(parse_avoid(query)?);
-    let chosen = creation.place(Vec::new()).map_err(|error| cannot_place(name, &error))?;
+    let creation = creation.after_failures(parse_avoid(query)?).restoring(record.as_ref());
+    let chosen = creation.place(Vec::new()).map_err(|error| match error {
+        PlacementError::Forbidden { .. } if record.is_some() => {
+            recovery::waits_for_labels(&error.to_string())
+        }
+        _ => cannot_place(name, &error),
+    })?;
 
     let change = Change::new(&admin.db, &operator.name, query.reason.as_deref(), query.dry_run);
     let write = async {
         let listing = body.read_refs(operator, query.refs, REF_LIST_OVERHEAD).await?;
         let head = parse_head(&listing, query.object_format)?;
+        let turn = tokio::time::timeout(TURN_TIMEOUT, creator.turns.wait(name)).await;
+        let _turn = turn.map_err(|_| {
+            AdminError::refused(format!("another import of {name} is running"))
+                .hint("if it fails, run the same command again")
+        })?;
         let explain = |error| explain_failure(name, error);
         let import = creator.begin_import(&creation, &chosen).await.map_err(explain)?;
         // An import that fails or is interrupted can leave data on the fileservers.
@@ -90,12 +113,34 @@ async fn create(
     Ok(ImportResult { replication_factor, planned, failures, repository })
 }
 
+/// Reads the record of a repository that is restored. Its ID is 0 to request a new one.
+async fn read_record(
+    operator: &Operator,
+    body: &mut UploadBody,
+    length: usize,
+) -> Result<RepositoryRecord, AdminError> {
+    let text = body.read_refs(operator, length, REF_LIST_OVERHEAD).await?;
+    let record: RepositoryRecord = serde_json::from_slice(&text)
+        .map_err(|error| AdminError::bad_request(format!("invalid record: {error}")))?;
+    // The client chooses the record. It could send sealed credentials to an upstream of its own, or
+    // claim the LFS objects that are stored under a forgotten ID.
+    let is_privileged = record.mirror.is_some() || record.repository.0 != 0;
+    if is_privileged && !operator.has_role(OperatorRole::Admin) {
+        let message = "only an admin can restore a fleet, a mirror or a forgotten repository";
+        return Err(AdminError::needs_admin(message));
+    }
+    // The versions and the removal belong to a history that this repository does not continue.
+    Ok(RepositoryRecord { prune: None, removed_at_version: None, ..record })
+}
+
 /// Validates the request, and resolves its defaults.
 async fn describe(
     admin: &Admin,
     name: &str,
     query: &ImportQuery,
+    record: Option<&RepositoryRecord>,
 ) -> Result<NewRepository, AdminError> {
+    recovery::check_writable(admin).await?;
     check_new_repository_name(name)?;
     let labels = query.labels.as_deref().map(parse_labels).transpose()?.unwrap_or_default();
     let replication_factor = match query.replication_factor {
@@ -103,8 +148,14 @@ async fn describe(
         None => fleet_settings::default_replication_factor(&admin.db).await?,
     };
     check_replication_factor(replication_factor)?;
-    let minimum = fleet_settings::min_replication_factor(&admin.db).await?;
-    check_minimum_factor(replication_factor, minimum)?;
+    // A fleet returns as it was, also with a factor that predates its minimum.
+    let is_as_before = record.is_some_and(|record| {
+        record.repository.0 != 0 && record.replication_factor == replication_factor
+    });
+    if !is_as_before {
+        let minimum = fleet_settings::min_replication_factor(&admin.db).await?;
+        check_minimum_factor(replication_factor, minimum)?;
+    }
     if repositories::by_name(&admin.db, name).await?.is_some() {
         return Err(explain_failure(name, ImportError::Exists));
     }
@@ -117,7 +168,7 @@ async fn describe(
         replication_factor,
         bytes: query.bytes,
         labels,
-        parent_id: None,
+        parent_id: record.and_then(|record| record.parent),
         preferred: BTreeSet::new(),
         shared_bytes: ByteSize::ZERO,
     })
@@ -185,7 +236,7 @@ fn explain_shortfall(shortfall: &Shortfall) -> AdminError {
         Remedy::FixContent => AdminError::bad_request(message),
         Remedy::Abandon(id) => AdminError::refused(format!(
             "{message}. If the database was restored, run `trued inventory rebuild`; otherwise \
-             discard the earlier content with POST /api/v1/imports/{id}/abandon"
+             discard the earlier content with `trued repo abandon {id}`"
         )),
     }
 }
@@ -215,24 +266,4 @@ fn cannot_place(name: &str, error: &PlacementError) -> AdminError {
             AdminError::unavailable(format!("cannot place {name}: {error}: {detail}"))
         }
     }
-}
-
-/// Discards an unfinished import.
-pub async fn abandon(
-    admin: &Admin,
-    operator: Operator,
-    id: i64,
-) -> Result<ChangeResponse, AdminError> {
-    let id = RepositoryId(id);
-    let import =
-        repositories::find_import(&admin.db, id).await?.ok_or_else(|| not_in_progress(id))?;
-    let detail = json!({ "id": id });
-    let change = Change::unconditional(&admin.db, &operator.name, None);
-    let db = change.audited(AuditAction::RepoAbandonImport, &import.name, detail);
-    repositories::abandon_import(&db, id).await?;
-    Ok(changed(format!("import of {} abandoned", import.name)))
-}
-
-fn not_in_progress(id: RepositoryId) -> AdminError {
-    AdminError::not_found(format!("no import with ID {id} is in progress"))
 }

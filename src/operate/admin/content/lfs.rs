@@ -1,7 +1,7 @@
 //! Operations that add a Git LFS object to a repository, for imports and restores, and purge one.
 
 use crate::change::{Change, changed, unchanged};
-use crate::content::{forks, storage_limits};
+use crate::content::{forks, recovery, storage_limits};
 use crate::error::AdminError;
 use crate::lookup::{find_active_repository, find_repository};
 use crate::state::Admin;
@@ -113,6 +113,7 @@ async fn admit<'a>(
     name: &str,
     query: &LfsUploadQuery,
 ) -> Result<Option<UploadTarget<'a>>, AdminError> {
+    recovery::check_writable(admin).await?;
     let oid = parse_oid(&query.oid)?;
     let (store, repository) = find_store(admin, name).await?;
     let object = LfsObject { oid, size: query.size };
@@ -177,6 +178,7 @@ pub async fn purge(
     name: String,
     request: PurgeLfsRequest,
 ) -> Result<ChangeResponse, AdminError> {
+    recovery::check_writable(admin).await?;
     let reason = reason(&request.reason)?;
     if !(1..=MAX_PURGED_OBJECTS).contains(&request.oids.len()) {
         let message = format!("a purge takes 1 to {MAX_PURGED_OBJECTS} LFS object IDs");

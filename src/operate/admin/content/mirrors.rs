@@ -1,7 +1,7 @@
 //! Admin operations that manage pull mirrors. None returns or audits credentials.
 
 use crate::change::{Change, changed};
-use crate::content::storage_limits;
+use crate::content::{recovery, storage_limits};
 use crate::error::AdminError;
 use crate::lookup::find_active_repository;
 use crate::state::Admin;
@@ -19,9 +19,11 @@ use trued_model::audit::AuditAction;
 use trued_model::goal::GoalEvent;
 use trued_model::humanize::format_duration;
 use trued_model::id::RepositoryId;
-use trued_model::mirror::{MirrorCredentials, RefPatterns, is_valid_pattern};
+use trued_model::mirror::{MirrorCredentials, MirrorSecret, RefPatterns, is_valid_pattern};
 use trued_model::operator::Operator;
+use trued_model::recovery_key::Sealed;
 use trued_model::storage_limit::GrowthRefusal;
+use trued_runtime::recovery_key::Purpose;
 use trued_upstream::UpstreamUrl;
 
 const DEFAULT_INTERVAL: Duration = Duration::from_mins(5);
@@ -72,12 +74,13 @@ pub async fn add(
     operator: Operator,
     request: AddMirrorRequest,
 ) -> Result<AddMirrorResponse, AdminError> {
+    recovery::check_writable(admin).await?;
     let name = &request.name;
     let url = parse_url(&request.url)?;
     check_repository_name(name)?;
     let refs = check_patterns(&request.refs, RefPatterns::default())?;
     let interval = check_interval(request.interval_ms.unwrap_or(DEFAULT_INTERVAL.into()))?;
-    let credentials = encode_credentials(&url, &request.credentials)?;
+    let credentials = seal_credentials(admin, &url, &request.credentials)?;
 
     let change = Change::new(&admin.db, &operator.name, request.reason.as_deref(), request.dry_run);
     let Some(repository) = repositories::by_name(&admin.db, name).await? else {
@@ -95,6 +98,7 @@ pub async fn add(
     }
 
     storage_limits::check_repository(admin, repository.id).await?;
+    let notice = recovery::notice(admin, &[repository.id]).await?;
     let has_refs = Some(!admin.storage.is_empty(repository.id).await?);
     let preview = async {
         let message = format!("{name} would become a mirror of {url}");
@@ -112,11 +116,12 @@ pub async fn add(
             "interval_ms": Millis::from(interval),
         });
         let db = change.audited(AuditAction::MirrorAdd, name, detail);
-        let credentials = Some(credentials.as_str());
+        let credentials = credentials.as_ref();
         let settings = MirrorSettings { url: url.as_str(), refs: &refs, interval, credentials };
         mirrors::set(&db, repository.id, settings).await?;
+        admin.storage.deliver_records(repository.id..=repository.id).await;
         admin.trigger.raise(GoalEvent::Requested);
-        let message = format!("{name} is now a mirror of {url}; a pull is due");
+        let message = format!("{name} is now a mirror of {url}; a pull is due{notice}");
         Ok(AddMirrorResponse { message, changed: true, has_refs })
     };
     change.preview_or_apply(preview, write).await
@@ -130,33 +135,39 @@ pub async fn set(
     name: String,
     request: SetMirrorRequest,
 ) -> Result<ChangeResponse, AdminError> {
+    recovery::check_writable(admin).await?;
     let mirror = find(admin, &name).await?;
     let name = &mirror.name;
     let url = parse_url(&mirror.url)?;
+    let credentials = match &request.credentials {
+        Some(new) => seal_credentials(admin, &url, new)?,
+        None => mirrors::credentials(&admin.db, &mirror).await?,
+    };
     let refs = check_patterns(&request.refs, mirror.refs)?;
     let interval = check_interval(request.interval_ms.unwrap_or(mirror.interval_ms))?;
-    let credentials = request.credentials.map(|new| encode_credentials(&url, &new)).transpose()?;
 
     let change = Change::new(&admin.db, &operator.name, request.reason.as_deref(), request.dry_run);
     let preview = format!("mirror {name} would be changed");
+    let notice = recovery::notice(admin, &[mirror.repository_id]).await?;
     let write = async {
         let detail = json!({
             "refs": refs.as_str(),
             "interval_ms": Millis::from(interval),
-            "new_credentials": credentials.is_some(),
+            "new_credentials": request.credentials.is_some(),
         });
         let db = change.audited(AuditAction::MirrorSet, name, detail);
-        let credentials = credentials.as_deref();
+        let credentials = credentials.as_ref();
         let settings = MirrorSettings { url: &mirror.url, refs: &refs, interval, credentials };
         mirrors::set(&db, mirror.repository_id, settings).await?;
         admin.trigger.raise(GoalEvent::Requested);
-        Ok(changed(format!("changed mirror {name}; a pull is due")))
+        Ok(changed(format!("changed mirror {name}; a pull is due{notice}")))
     };
     change.apply(preview, write).await
 }
 
 /// Makes a pull due now. Not audited, because a forge may call it for every push.
 pub async fn sync(admin: &Admin, name: String) -> Result<ChangeResponse, AdminError> {
+    recovery::check_writable(admin).await?;
     let mirror = find(admin, &name).await?;
     storage_limits::check_repository(admin, mirror.repository_id).await?;
     mirrors::request_pull(&admin.db, mirror.repository_id).await?;
@@ -171,14 +182,16 @@ pub async fn remove(
     name: String,
     request: RemoveMirrorRequest,
 ) -> Result<ChangeResponse, AdminError> {
+    recovery::check_writable(admin).await?;
     let Mirror { repository_id, name, url, .. } = find(admin, &name).await?;
     let change = Change::new(&admin.db, &operator.name, request.reason.as_deref(), request.dry_run);
     let preview = format!("{name} would stop mirroring {url} and accept pushes");
+    let notice = recovery::notice(admin, &[repository_id]).await?;
     let write = async {
         let detail = json!({ "url": url });
         let db = change.audited(AuditAction::MirrorRemove, &name, detail);
         mirrors::remove(&db, repository_id).await?;
-        let message = format!("{name} no longer mirrors {url} and accepts pushes");
+        let message = format!("{name} no longer mirrors {url} and accepts pushes{notice}");
         Ok(changed(message))
     };
     change.apply(preview, write).await
@@ -210,8 +223,13 @@ fn check_patterns(patterns: &[String], fallback: RefPatterns) -> Result<RefPatte
     }
 }
 
-/// Checks that the credentials fit the transport, and serializes them.
-fn encode_credentials(url: &UpstreamUrl, new: &MirrorCredentials) -> Result<String, AdminError> {
+/// Checks that the credentials fit the transport, and seals them. Returns `None` if they are empty,
+/// so that a public upstream does not depend on the recovery key.
+fn seal_credentials(
+    admin: &Admin,
+    url: &UpstreamUrl,
+    new: &MirrorCredentials,
+) -> Result<Option<Sealed>, AdminError> {
     let has_all_ssh = new.ssh_private_key.is_some() && new.known_hosts.is_some();
     let has_any_ssh = new.ssh_private_key.is_some() || new.known_hosts.is_some();
     let has_http = new.token.is_some() || new.username.is_some();
@@ -223,5 +241,12 @@ fn encode_credentials(url: &UpstreamUrl, new: &MirrorCredentials) -> Result<Stri
         let message = "an HTTP upstream takes only a token, optionally with a user name";
         return Err(AdminError::bad_request(message));
     }
-    serde_json::to_string(new).map_err(|_| AdminError::failed("cannot encode the credentials"))
+    if !has_any_ssh && !has_http {
+        return Ok(None);
+    }
+    let secret = MirrorSecret { url: url.as_str().to_owned(), credentials: new.clone() };
+    admin.recovery_keys.seal(Purpose::MirrorCredentials, &secret).map(Some).map_err(|error| {
+        AdminError::refused(format!("the controller cannot seal the credentials: {error}"))
+            .hint("see RECOVERY_KEY_MISSING in `trued status`")
+    })
 }

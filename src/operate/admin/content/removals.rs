@@ -3,7 +3,7 @@
 use crate::access::protected_refs;
 use crate::change::{Change, changed, unchanged};
 use crate::content::strict_rules::{self, Proposed};
-use crate::content::{forks, storage_limits};
+use crate::content::{forks, recovery, storage_limits};
 use crate::error::{AdminError, check_role};
 use crate::lookup::{find_repository, removed_repository};
 use crate::state::Admin;
@@ -29,8 +29,10 @@ pub async fn remove(
     name: String,
     request: RemoveRepositoryRequest,
 ) -> Result<ChangeResponse, AdminError> {
+    recovery::check_writable(admin).await?;
     let reason = reason(&request.reason)?;
     let repository = find_repository(admin, &name).await?;
+    recovery::check_recorded(&repository)?;
     if repository.removed_at.is_some() {
         return Err(AdminError::refused(format!(
             "repository {} is already removed",
@@ -52,7 +54,7 @@ pub async fn remove(
     );
     let write = async {
         removal.commit(&admin.db, &operator.name, reason).await?;
-        admin.storage.deliver_removal_markers(repository.id).await;
+        admin.storage.deliver_records(repository.id..=repository.id).await;
         let message = format!(
             "repository {} ({}) is removed and its name is free; `trued repo undelete {}` restores \
              it until its {} {} deleted{forks}",
@@ -74,11 +76,13 @@ pub async fn undelete(
     name: String,
     request: UndeleteRepositoryRequest,
 ) -> Result<ChangeResponse, AdminError> {
+    recovery::check_writable(admin).await?;
     // Like a rename, a new name changes who can read the repository.
     if request.name.is_some() {
         check_role(&operator, OperatorRole::Admin)?;
     }
     let repository = find_removed(admin, &name).await?;
+    recovery::check_recorded(&repository)?;
     let new_name = request.name.as_deref().unwrap_or(&repository.name);
     if new_name == repository.name {
         check_repository_name(new_name)?;
@@ -105,7 +109,7 @@ pub async fn undelete(
         let detail = json!({ "id": repository.id, "was": repository.name });
         let db = change.audited(AuditAction::RepoUndelete, new_name, detail);
         repositories::undelete(&db, repository.id, new_name).await.map_err(with_hint)?;
-        admin.storage.deliver_removal_markers(repository.id).await;
+        admin.storage.deliver_records(repository.id..=repository.id).await;
         let message = format!(
             "repository {} is restored as {new_name}; its replicas will be verified{notice}",
             repository.id
@@ -146,8 +150,10 @@ pub async fn rename(
     name: String,
     request: RenameRepositoryRequest,
 ) -> Result<ChangeResponse, AdminError> {
+    recovery::check_writable(admin).await?;
     check_new_repository_name(&request.name)?;
     let repository = find_repository(admin, &name).await?;
+    recovery::check_recorded(&repository)?;
     if repository.name == request.name {
         let message = format!("repository {} already has that name", repository.id);
         return Ok(unchanged(message));

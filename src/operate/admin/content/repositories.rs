@@ -1,5 +1,6 @@
 //! Operations that list, show and scrub repositories and set their replication factor.
 
+use super::recovery;
 use crate::change::{Change, changed, unchanged};
 use crate::error::AdminError;
 use crate::loaded_goals::goals_with_step;
@@ -232,6 +233,9 @@ async fn replica_details(
 
 /// Describes what blocks pushes, other than an ordinary push in progress.
 fn push_block_reason(blockers: &PushBlockers) -> Option<String> {
+    if let Some(refusal) = blockers.recovery_refusal {
+        return Some(refusal.to_owned());
+    }
     if let Some(lock) = &blockers.lock {
         let cause = if lock.reason.is_empty() { "repair in progress" } else { &lock.reason };
         return Some(format!(
@@ -267,6 +271,7 @@ pub async fn set_replication_factor(
     name: String,
     request: SetReplicationFactorRequest,
 ) -> Result<ChangeResponse, AdminError> {
+    recovery::check_writable(admin).await?;
     check_replication_factor(request.replication_factor)?;
     let minimum = fleet_settings::min_replication_factor(&admin.db).await?;
     check_minimum_factor(request.replication_factor, minimum)?;
@@ -288,6 +293,7 @@ pub async fn set_replication_factor(
         format_count(request.replication_factor, "replica"),
         repository.replication_factor
     );
+    let notice = recovery::notice(admin, &[repository.id]).await?;
     let write = async {
         let detail =
             json!({ "was": repository.replication_factor, "is": request.replication_factor });
@@ -300,7 +306,7 @@ pub async fn set_replication_factor(
             count => format!("{count} of them {}", is_or_are(count)),
         };
         let message = format!(
-            "{}: {} {} configured instead of {}; with {}, pushes succeed while {} down",
+            "{}: {} {} configured instead of {}; with {}, pushes succeed while {} down{notice}",
             repository.name,
             format_count(after.replication_factor, "replica"),
             is_or_are(after.replication_factor),

@@ -2,6 +2,7 @@
 
 use crate::access::protected_refs;
 use crate::change::{Change, changed, unchanged};
+use crate::content::recovery;
 use crate::content::strict_rules::{self, Proposed};
 use crate::error::AdminError;
 use crate::lookup::{find_active_repository, find_fileserver_in};
@@ -13,6 +14,7 @@ use trued_db::topology::fileservers;
 use trued_db::topology::labels::{self, LabelOwner, LabelUpdate, Relabelled};
 use trued_goals::session::Assumption;
 use trued_model::humanize::{format_count, truncate};
+use trued_model::id::RepositoryId;
 use trued_model::labels::LabelChange;
 use trued_model::operator::Operator;
 
@@ -32,6 +34,7 @@ pub async fn change_repositories(
     operator: Operator,
     request: LabelRequest,
 ) -> Result<ChangeResponse, AdminError> {
+    recovery::check_writable(admin).await?;
     change(admin, operator, LabelOwner::Repository, request).await
 }
 
@@ -68,14 +71,21 @@ async fn change(
             Assumption::RepositoryLabels { ids: &ids, change: &edit }
         }
     };
-    let notice = strict_rules::notice(admin, Proposed::Change(assumption)).await?;
+    let mut notice = strict_rules::notice(admin, Proposed::Change(assumption)).await?;
+    if owner == LabelOwner::Repository {
+        let ids: Vec<_> = ids.iter().copied().map(RepositoryId).collect();
+        notice += recovery::notice(admin, &ids).await?;
+    }
 
     let change = Change::new(&admin.db, &operator.name, update.reason, request.dry_run);
     let write = async {
         let relabelled = labels::update(&admin.db, &update).await?;
         let message = describe(&relabelled, "now has");
-        if relabelled.is_empty() {
+        let (Some(first), Some(last)) = (relabelled.first(), relabelled.last()) else {
             return Ok(unchanged(message));
+        };
+        if owner == LabelOwner::Repository {
+            admin.storage.deliver_records(RepositoryId(first.id)..=RepositoryId(last.id)).await;
         }
         Ok(changed(message + &notice))
     };

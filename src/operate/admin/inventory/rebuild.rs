@@ -1,11 +1,12 @@
 //! Rolls a restored or empty database forward to the state of the replicas on disk.
 
+use super::backups::Backups;
+use super::description::PolicyRebuild;
 use super::rebuilder::Rebuilder;
+use super::records::RecordTrust;
 use super::report::RebuildReport;
 use super::roll_forward::Unscanned;
-use super::{
-    ACTOR, DiskCursor, InventoryContext, ScanTarget, branch_rules, next_repository, scan_targets,
-};
+use super::{ACTOR, DiskCursor, InventoryContext, ScanTarget, next_repository, scan_targets};
 use crate::AdminError;
 use crate::validate::normalize_url;
 use futures::future::{join_all, try_join_all};
@@ -13,6 +14,7 @@ use serde_json::json;
 use std::collections::{BTreeSet, HashMap};
 use trued_db::access::audit::{self, AuditEvent};
 use trued_db::access::components;
+use trued_db::description::recover;
 use trued_db::rebuild;
 use trued_db::topology::fileservers;
 use trued_db::topology::fleet::{self, FleetIdentity};
@@ -23,11 +25,14 @@ use trued_model::id::RepositoryId;
 use trued_model::key::PublicKey;
 use trued_model::wire::route::Empty;
 use trued_model::wire::{calls, scope};
+use trued_object_store::Store;
+use trued_runtime::recovery_key::RecoveryKeys;
 
 /// Repositories per transaction.
 const BATCH_SIZE: usize = 200;
 /// Batches between progress reports.
-const PROGRESS_INTERVAL: u64 = 250;
+const PROGRESS_INTERVAL: u64 = 10;
+
 #[derive(Debug)]
 pub struct RebuildOptions<'a> {
     /// Fileservers as `NAME`, to scan only the named ones, or as `NAME=[ZONE/]RACK@URL`, to
@@ -38,6 +43,13 @@ pub struct RebuildOptions<'a> {
     /// An agent's credentials. An empty database needs them for the fleet's checksum key and the
     /// key of at least one agent.
     pub key_from: Option<&'a Credentials>,
+    pub recovery_keys: &'a RecoveryKeys,
+    /// Has one more copy of the fleet description and of each record.
+    pub backup_store: Option<&'a Store>,
+    /// Whether an admin accepts what is unsigned, or signed with an unknown key.
+    pub allow_unauthenticated: bool,
+    /// Whether repositories whose record is lost keep the labels and settings in the database.
+    pub accept_unrecorded: bool,
     /// Repositories up to this ID are skipped.
     pub after: RepositoryId,
     /// Whether to leave repositories and replicas unchanged.
@@ -56,10 +68,9 @@ pub async fn run(
     ensure_same_fleet(context, checksum_key).await?;
     let targets = resolve_targets(context, options).await?;
     let (targets, unscanned) = probe(context, targets, options.gone).await?;
-    let found_rules = branch_rules::find_newest(context, &targets).await?;
 
     let cursor = |target| DiskCursor { through: options.after, ..DiskCursor::new(target) };
-    let mut disks: Vec<DiskCursor> = targets.into_iter().map(cursor).collect();
+    let mut disks: Vec<DiskCursor> = targets.iter().cloned().map(cursor).collect();
     try_join_all(disks.iter_mut().map(|disk| disk.fill(&context.agents))).await?;
 
     // New IDs must exceed those on disk even if the clock is behind or the rebuild is interrupted.
@@ -72,17 +83,32 @@ pub async fn run(
         rebuild::reserve_ids_through(&context.db, highest).await?;
     }
     // Before any repository, which would otherwise accept pushes without its rules.
-    let adopted =
-        Box::pin(branch_rules::adopt(&context.db, found_rules, highest, options.dry_run)).await?;
+    let policy = PolicyRebuild {
+        context,
+        keys: options.recovery_keys,
+        store: options.backup_store,
+        allow_unauthenticated: options.allow_unauthenticated,
+        dry_run: options.dry_run,
+    };
+    let policy_report = Box::pin(policy.start(&targets)).await?;
 
     let report = RebuildReport {
         dry_run: options.dry_run,
         fileservers: disks.iter().map(|disk| disk.target.endpoint.name.clone()).collect(),
         unscanned: unscanned.names.iter().cloned().collect(),
         highest: highest.0,
+        policy: policy_report,
         ..RebuildReport::default()
     };
-    let mut rebuilder = Rebuilder::new(&context.db, unscanned, options.after, report);
+    let trust = RecordTrust {
+        keys: options.recovery_keys,
+        fleet: &context.controller.fleet,
+        allow_unauthenticated: options.allow_unauthenticated,
+        accept_unrecorded: options.accept_unrecorded,
+    };
+    let backups = Box::pin(Backups::list(options.backup_store, trust, options.after)).await;
+    let mut rebuilder =
+        Rebuilder::new(&context.db, trust, backups, unscanned, options.after, report);
 
     let mut batch = Vec::new();
     let mut batches = 0_u64;
@@ -99,9 +125,8 @@ pub async fn run(
     }
     // The last batch extends to the highest ID, to also list trailing rows that are on no disk.
     rebuilder.apply(&batch, highest).await?;
-    let mut report = rebuilder.finish().await?;
-    let has_restored = report.repositories > 0;
-    report.branch_rules = branch_rules::summarize(&context.db, adopted, has_restored).await?;
+    let report = rebuilder.finish().await?;
+    policy.finish(&report.policy).await?;
 
     if !options.dry_run {
         let detail = json!({
@@ -325,6 +350,14 @@ async fn register(
 
     // Also in a dry run, after which the database no longer looks empty.
     rebuild::mark_rebuilt_if_empty(&context.db).await?;
+    // In an earlier run, the description may have corrected the given rack and zone.
+    let known = fileservers::all(&context.db).await?.into_iter().find(|row| row.name == *name);
+    let location = match &known {
+        Some(row) if recover::source(&context.db).await?.is_some() => {
+            fileservers::AgentLocation { rack: &row.rack, zone: None, url }
+        }
+        _ => location,
+    };
     let id = fileservers::add_at(&context.db, name, location, agent).await?;
     // The whole disk is about to be scanned, so count its replicas now. Otherwise they would appear
     // missing and be re-replicated before a controller checks it.

@@ -1,17 +1,25 @@
 //! Writes the repositories found on disk to the database, one batch at a time.
+//!
+//! A repository whose record the database lacks is first marked as unrecorded, and gets the record
+//! last. An interruption therefore leaves it read-only, and the next run continues.
 
+use super::backups::Backups;
 use super::reconcile::{RestoreDecision, decide, names_with_quorum};
+use super::records::{FoundRecord, RecordTrust};
 use super::report::{Conflict, MAX_LISTED_CONFLICTS, RebuildReport};
-use super::roll_forward::{Changes, Unscanned, compare};
+use super::roll_forward::{Changes, NameChange, Unscanned, compare};
 use super::{ACTOR, DiskReplica};
 use serde_json::json;
 use trued_db::access::audit::{AuditEvent, Audited};
-use trued_db::rebuild::{self, RestoredRepository};
-use trued_db::storage::repositories;
+use trued_db::rebuild::{self, RestoredRepository, RollForward};
+use trued_db::reconcile::recovery_hold;
+use trued_db::storage::repositories::unfinished;
+use trued_db::storage::{records, repositories};
 use trued_db::{Database, DatabaseError, Result};
 use trued_model::audit::AuditAction;
 use trued_model::fleet::Repository;
 use trued_model::id::RepositoryId;
+use trued_runtime::recovery_key::Unauthentic;
 
 /// The command for a repository that only needs another attempt.
 const RETRY_COMMAND: &str = "trued inventory rebuild";
@@ -24,18 +32,21 @@ struct UnknownRepository<'a> {
     id: RepositoryId,
     disks: &'a [DiskReplica],
     decision: RestoreDecision,
+    record: FoundRecord,
 }
 
-/// How a repository gets its name.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum NameChange {
-    Rename,
-    Undelete,
+/// A repository whose row awaits its record.
+struct Unrecorded {
+    id: RepositoryId,
+    name: String,
+    record: FoundRecord,
 }
 
 /// The state of a running rebuild.
 pub(super) struct Rebuilder<'a> {
     db: &'a Database,
+    trust: RecordTrust<'a>,
+    backups: Backups<'a>,
     unscanned: Unscanned,
     /// All repositories up to this ID are done.
     through: RepositoryId,
@@ -47,11 +58,13 @@ pub(super) struct Rebuilder<'a> {
 impl<'a> Rebuilder<'a> {
     pub(super) const fn new(
         db: &'a Database,
+        trust: RecordTrust<'a>,
+        backups: Backups<'a>,
         unscanned: Unscanned,
         after: RepositoryId,
         report: RebuildReport,
     ) -> Self {
-        Self { db, unscanned, through: after, displaced: Vec::new(), report }
+        Self { db, trust, backups, unscanned, through: after, displaced: Vec::new(), report }
     }
 
     /// Applies the next batch, which contains every repository on disk up to `through`.
@@ -63,39 +76,95 @@ impl<'a> Rebuilder<'a> {
         let mut unknown = Vec::new();
         let mut contents = Vec::new();
         let mut removals = Vec::new();
+        let mut unrecorded = Vec::new();
         for (id, disks) in batch {
+            self.backups.unseen.remove(id);
             let row = rows.iter().find(|row| row.id == *id);
             if self.report_shared_id(*id, row, disks).await? {
                 continue;
             }
-            let decision = decide(*id, disks);
+            let record = self.find_record(*id, disks, row).await;
+            let decision = decide(*id, disks, &record);
             let Some(row) = row else {
-                unknown.push(UnknownRepository { id: *id, disks, decision });
+                unknown.push(UnknownRepository { id: *id, disks, decision, record });
                 continue;
             };
             self.report.known += 1;
 
             let Some(found) = decision.restored else { continue };
+            let stored_version = record.claimed().map_or(0, |disk| disk.version);
+            let is_newer = stored_version > row.record_version;
+            if is_newer && !self.report.dry_run {
+                records::mark_unrecorded(self.db, *id, stored_version).await?;
+            }
+            let needs_record = is_newer || row.record_version == 0;
             let recorded = replicas.iter().filter(|replica| replica.repository_id == *id);
             let recorded: Vec<_> = recorded.cloned().collect();
-            let changes = compare(row, &recorded, disks, &found, &self.unscanned);
-            let changes = self.without_outdated(*id, changes).await?;
+            let changes = compare(row, &recorded, disks, &found, record.usable(), &self.unscanned);
+            if changes.incomplete {
+                if needs_record || changes != (Changes { incomplete: true, ..Changes::default() }) {
+                    self.add_incomplete(*id, &found.name);
+                }
+                continue;
+            }
             let Some(name) = self.apply_name(row, &found, &changes).await? else { continue };
+            contents.extend(changes.content);
             if let Some(dispute) = changes.dispute {
                 self.add_dispute(&name, dispute, disks, &found);
-            }
-            contents.extend(changes.content);
-            if changes.removed_at.is_some() {
+                if changes.remove {
+                    continue;
+                }
+            } else if changes.remove {
                 removals.push((*id, name));
+            }
+            if needs_record {
+                unrecorded.push(Unrecorded { id: *id, name: found.name, record });
             }
         }
 
+        let skipped = self.roll_forward(&contents).await?;
+        for (id, name) in removals.iter().filter(|(id, _)| !skipped.contains(id)) {
+            self.report.removed += 1;
+            self.displaced.retain(|(displaced, _)| displaced != id);
+            if !self.report.dry_run {
+                repositories::remove(&self.audited(AuditAction::RepoRemove, *id, name), *id)
+                    .await?;
+            }
+        }
+        unrecorded.retain(|repository| !skipped.contains(&repository.id));
+
+        // Only now, because a new repository may have the name of a renamed or removed one.
+        unrecorded.extend(self.restore(unknown).await?);
+        self.recover_records(&unrecorded).await?;
+        self.list_absent(&ids, through).await
+    }
+
+    /// Asks the backup store only if neither the replicas nor the database have the record.
+    async fn find_record(
+        &self,
+        id: RepositoryId,
+        disks: &[DiskReplica],
+        row: Option<&Repository>,
+    ) -> FoundRecord {
+        let known = row.map_or(0, |row| row.record_version);
+        let found = self.trust.choose(id, disks, known);
+        let needed = match &found {
+            FoundRecord::Unproven { record, .. } => record.version,
+            FoundRecord::Absent if known == 0 => 0,
+            FoundRecord::Absent | FoundRecord::Usable { .. } => return found,
+        };
+        let stored = self.backups.record(id).await.filter(|record| record.version >= needed);
+        stored.map_or(found, |record| FoundRecord::Usable { record, is_everywhere: false })
+    }
+
+    /// Applies new refs and placements. Returns the repositories that must be tried again.
+    async fn roll_forward(&mut self, contents: &[RollForward]) -> Result<Vec<RepositoryId>> {
         let skipped = if self.report.dry_run {
             Vec::new()
         } else {
-            rebuild::roll_forward(self.db, &contents, ACTOR).await?
+            rebuild::roll_forward(self.db, contents, ACTOR).await?
         };
-        for change in &contents {
+        for change in contents {
             let RestoredRepository { id, name, .. } = &change.found;
             if skipped.contains(id) {
                 self.add_conflict(
@@ -108,19 +177,55 @@ impl<'a> Rebuilder<'a> {
                 self.report.rolled_forward += 1;
             }
         }
+        Ok(skipped)
+    }
 
-        for (id, name) in removals.iter().filter(|(id, _)| !skipped.contains(id)) {
-            self.report.removed += 1;
-            self.displaced.retain(|(displaced, _)| displaced != id);
-            if !self.report.dry_run {
-                repositories::remove(&self.audited(AuditAction::RepoRemove, *id, name), *id)
-                    .await?;
-            }
+    /// Applies the usable records, and lists or accepts the repositories that have none.
+    async fn recover_records(&mut self, unrecorded: &[Unrecorded]) -> Result<()> {
+        let mut usable = Vec::new();
+        let mut to_resend = Vec::new();
+        let mut accepted = Vec::new();
+        for Unrecorded { id, name, record } in unrecorded {
+            let (cause, flag) = match record {
+                FoundRecord::Usable { record, is_everywhere } => {
+                    usable.push(record);
+                    to_resend.extend((!is_everywhere).then_some(*id));
+                    continue;
+                }
+                // Accepting this repository would overwrite a record that only needs its key.
+                FoundRecord::Unproven { reason: reason @ Unauthentic::UnknownKey(_), .. }
+                    if !self.trust.allow_unauthenticated =>
+                {
+                    (reason.to_string(), "--allow-unauthenticated")
+                }
+                _ if self.trust.accept_unrecorded => {
+                    accepted.push(*id);
+                    continue;
+                }
+                FoundRecord::Unproven { reason, .. } => (reason.to_string(), "--accept-unrecorded"),
+                FoundRecord::Absent => ("no replica has it".to_owned(), "--accept-unrecorded"),
+            };
+            let message = format!("read-only without its record of labels and settings: {cause}");
+            self.add_conflict(*id, name, &message, Some(format!("{RETRY_COMMAND} {flag}")));
         }
 
-        // Last, because a new repository may have the name of a renamed or removed one.
-        self.restore(unknown).await?;
-        self.list_absent(&ids, through).await
+        self.report.records += usable.len() as u64;
+        self.report.accepted += accepted.len() as u64;
+        if !self.report.dry_run && !usable.is_empty() {
+            let ids: Vec<_> = usable.iter().map(|record| record.repository).collect();
+            // Goals also read what no record has, such as the time of the last use.
+            recovery_hold::require_review(self.db).await?;
+            records::recover(&self.audited_batch("records", &ids), &usable).await?;
+            records::outbox::resend(self.db, &to_resend).await?;
+        }
+        self.accept_unrecorded(&accepted).await
+    }
+
+    async fn accept_unrecorded(&self, ids: &[RepositoryId]) -> Result<()> {
+        if self.trust.accept_unrecorded && !self.report.dry_run {
+            records::accept_unrecorded(&self.audited_batch("unrecorded", ids), ids).await?;
+        }
+        Ok(())
     }
 
     /// Gives displaced repositories their names where possible, and returns the report.
@@ -130,7 +235,27 @@ impl<'a> Rebuilder<'a> {
                 self.add_displaced(id, &name);
             }
         }
+        if self.unscanned.names.is_empty() {
+            self.list_only_backed_up().await?;
+        }
         Ok(self.report)
+    }
+
+    /// Lists the repositories of which only the backup remains.
+    async fn list_only_backed_up(&mut self) -> Result<()> {
+        for id in std::mem::take(&mut self.backups.unseen) {
+            let is_known = repositories::by_id(self.db, id).await?.is_some();
+            if is_known || self.backups.is_removed(id).await {
+                continue;
+            }
+            let name = self.backups.record(id).await.map(|record| record.name).unwrap_or_default();
+            // A restore assigns a new ID, so a taken name may mean that it is done.
+            let is_open =
+                !name.is_empty() && repositories::by_name(self.db, &name).await?.is_none();
+            let command = is_open.then(|| format!("trued backup restore {name}"));
+            self.add_conflict(id, &name, "is on no disk under this ID, but has a backup", command);
+        }
+        Ok(())
     }
 
     /// Adds a conflict and returns `true` if the replicas may belong to different repositories.
@@ -165,23 +290,6 @@ impl<'a> Rebuilder<'a> {
         Ok(true)
     }
 
-    /// Drops a name or removal that the database has already superseded.
-    async fn without_outdated(&self, id: RepositoryId, mut changes: Changes) -> Result<Changes> {
-        if let Some(stored) = &changes.name
-            && !(stored.unanimous && stored.after_repair)
-            && repositories::had_name(self.db, id, &stored.name).await?
-        {
-            changes.name = None;
-        }
-        if let Some(removed_at) = changes.removed_at
-            && !changes.undelete
-            && rebuild::revived_since(self.db, id, removed_at).await?
-        {
-            changes.removed_at = None;
-        }
-        Ok(changes)
-    }
-
     /// Applies an undelete or rename. Returns the repository's name, or `None` if its other changes
     /// must wait.
     async fn apply_name(
@@ -191,27 +299,8 @@ impl<'a> Rebuilder<'a> {
         changes: &Changes,
     ) -> Result<Option<String>> {
         let id = row.id;
-        if changes.incomplete {
-            let no_changes = Changes { incomplete: true, ..Changes::default() };
-            if *changes != no_changes {
-                self.add_incomplete(id, &found.name);
-            }
-            return Ok(None);
-        }
-
-        let name = match &changes.name {
-            _ if changes.undelete => &found.name,
-            Some(stored) if stored.unanimous => &stored.name,
-            Some(stored) => {
-                let message = format!("only some replicas have the name {}", stored.name);
-                let command = format!("trued repo rename {} {}", row.name, stored.name);
-                self.add_conflict(id, &row.name, &message, Some(command));
-                return Ok(Some(row.name.clone()));
-            }
-            None => return Ok(Some(row.name.clone())),
-        };
-
-        let change = if changes.undelete { NameChange::Undelete } else { NameChange::Rename };
+        let name = &found.name;
+        let Some(change) = changes.name else { return Ok(Some(row.name.clone())) };
         let mut assigned = name.clone();
         if self.set_name(id, name, change).await?.is_some() {
             // Release the old name, which the holder of the new one may need.
@@ -225,7 +314,7 @@ impl<'a> Rebuilder<'a> {
             self.displace(id, name);
         }
 
-        if changes.undelete {
+        if change == NameChange::Undelete {
             self.report.undeleted += 1;
         } else if assigned != row.name {
             self.report.renamed += 1;
@@ -255,39 +344,42 @@ impl<'a> Rebuilder<'a> {
         }
     }
 
-    /// Creates the rows of repositories that the database does not know.
-    async fn restore(&mut self, unknown: Vec<UnknownRepository<'_>>) -> Result<()> {
+    /// Creates the rows of repositories that the database does not know, and returns them.
+    async fn restore(&mut self, unknown: Vec<UnknownRepository<'_>>) -> Result<Vec<Unrecorded>> {
         let mut batch = Vec::new();
         let mut details = Vec::new();
-        for UnknownRepository { id, disks, decision } in unknown {
+        for UnknownRepository { id, disks, decision, record } in unknown {
             match decision.restored {
                 Some(found)
                     if self.unscanned.may_store(&[], disks.len(), found.replication_factor) =>
                 {
                     self.add_incomplete(id, &found.name);
                 }
+                Some(found) if self.is_interrupted_fork(&found, disks, &record).await? => {
+                    let message = "is an interrupted fork; adopt or abandon it";
+                    let command = format!("trued repo adopt {id} --reason interrupted");
+                    self.add_conflict(id, &found.name, message, Some(command));
+                }
                 Some(found) => {
                     batch.push(found);
-                    details.push((disks, decision.conflicts));
+                    details.push((disks, decision.conflicts, record));
                 }
                 None => self.add_conflict(id, "", "no replica has a readable identity", None),
             }
         }
 
         let ids: Vec<_> = batch.iter().map(|found| found.id).collect();
-        let action = AuditAction::InventoryRestore;
-        let detail = json!({ "ids": ids });
-        let event = AuditEvent { actor: ACTOR, action, subject: "fleet", reason: None, detail };
-        let db = self.db.with_audit(&event);
+        let db = self.audited_batch("ids", &ids);
         let outcome = rebuild::restore(&db, &batch, self.report.dry_run).await?;
 
-        for (found, (disks, notes)) in batch.iter().zip(details) {
+        let mut created = Vec::new();
+        for (found, (disks, notes, record)) in batch.iter().zip(details) {
             let id = found.id;
             if !outcome.created.contains(&id) {
                 self.report.known += 1;
-                if repositories::find_import(self.db, id).await?.is_some() {
-                    let command = format!("trued repo import SOURCE --name {}", found.name);
-                    self.add_conflict(id, &found.name, "has an unfinished import", Some(command));
+                if unfinished::find(self.db, id).await?.is_some() {
+                    let command = format!("trued repo abandon {id} --reason interrupted");
+                    self.add_conflict(id, &found.name, "was not fully created", Some(command));
                 }
                 continue;
             }
@@ -305,8 +397,26 @@ impl<'a> Rebuilder<'a> {
             if outcome.renamed.iter().any(|(renamed, _)| *renamed == id) {
                 self.displace(id, &found.name);
             }
+            created.push(Unrecorded { id, name: found.name.clone(), record });
         }
-        Ok(())
+        Ok(created)
+    }
+
+    /// Such a fork may lack LFS objects, or contain what its source has purged. Only an adoption
+    /// checks both.
+    async fn is_interrupted_fork(
+        &self,
+        found: &RestoredRepository,
+        disks: &[DiskReplica],
+        record: &FoundRecord,
+    ) -> Result<bool> {
+        let has_record =
+            record.claimed().is_some() || disks.iter().any(|disk| disk.stored.record.is_some());
+        if has_record || found.version > 1 {
+            return Ok(false);
+        }
+        let creation = unfinished::find(self.db, found.id).await?;
+        Ok(creation.is_some_and(|creation| creation.source.is_some()))
     }
 
     /// Lists the repositories up to `through` that have a row but are on no disk.
@@ -317,9 +427,16 @@ impl<'a> Rebuilder<'a> {
             let Some((last, _)) = page.last() else { break };
             self.through = *last;
             for (id, name) in page.iter().filter(|(id, _)| on_disk.binary_search(id).is_err()) {
-                let message = "is on no disk; if it was not purged, mount its disks instead";
-                let command = format!("trued repo remove {name} --reason purged");
+                let message = "is on no disk; unless it was purged, mount its disks or restore it";
+                let has_backup =
+                    self.backups.unseen.remove(id) && !self.backups.is_removed(*id).await;
+                let command = if has_backup {
+                    format!("trued backup restore {name} --in-place")
+                } else {
+                    format!("trued repo remove {name} --reason purged")
+                };
                 self.add_conflict(*id, name, message, Some(command));
+                self.accept_unrecorded(&[*id]).await?;
             }
         }
         self.through = through;
@@ -330,6 +447,13 @@ impl<'a> Rebuilder<'a> {
         let reason = Some("found on disk");
         let detail = json!({ "id": id });
         self.db.with_audit(&AuditEvent { actor: ACTOR, action, subject, reason, detail })
+    }
+
+    fn audited_batch(&self, field: &str, ids: &[RepositoryId]) -> Audited {
+        let action = AuditAction::InventoryRestore;
+        let detail = json!({ field: ids });
+        let event = AuditEvent { actor: ACTOR, action, subject: "fleet", reason: None, detail };
+        self.db.with_audit(&event)
     }
 
     fn displace(&mut self, id: RepositoryId, name: &str) {

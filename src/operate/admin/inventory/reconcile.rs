@@ -5,6 +5,7 @@
 //! overwritten until an operator chooses.
 
 use super::DiskReplica;
+use super::records::FoundRecord;
 use std::collections::BTreeMap;
 use trued_db::rebuild::{RestoredReplica, RestoredRepository};
 use trued_model::checksum::Checksum;
@@ -29,7 +30,11 @@ pub(super) struct RestoreDecision {
 }
 
 /// Reconciles the replicas of one repository.
-pub(super) fn decide(id: RepositoryId, replicas: &[DiskReplica]) -> RestoreDecision {
+pub(super) fn decide(
+    id: RepositoryId,
+    replicas: &[DiskReplica],
+    record: &FoundRecord,
+) -> RestoreDecision {
     let mut conflicts = Vec::new();
     let mut identified = Vec::new();
     for disk in replicas {
@@ -44,12 +49,19 @@ pub(super) fn decide(id: RepositoryId, replicas: &[DiskReplica]) -> RestoreDecis
     };
     let newest: Vec<_> =
         identified.iter().filter(|replica| replica.identity.version == version).copied().collect();
-    let Some(identity) = identity_with_most_common_name(&newest).cloned() else {
+    let Some(mut identity) = identity_with_most_common_name(&newest).cloned() else {
         return RestoreDecision { restored: None, conflicts };
     };
 
     conflicts.extend(identity_conflicts(&identified, &identity));
-    let removed = is_removed(replicas, version, &mut conflicts);
+    if let Some(record) = record.usable() {
+        identity.name.clone_from(&record.name);
+        // This also becomes the voter count, which a higher factor raises only as replicas appear.
+        let existing = u32::try_from(identified.len()).unwrap_or(u32::MAX);
+        identity.replication_factor =
+            identity.replication_factor.max(existing).min(record.replication_factor);
+    }
+    let removed = is_removed(replicas, record, version, &mut conflicts);
     let checksum = authoritative_checksum(&newest, &mut conflicts);
 
     let restored_replicas = identified
@@ -98,15 +110,22 @@ pub(super) fn names_with_quorum(replicas: &[DiskReplica]) -> BTreeMap<&str, Vec<
     with_quorum
 }
 
-/// Whether the newest marker records a removal. A later push overrides it: the undelete's marker
-/// may have been lost.
-fn is_removed(replicas: &[DiskReplica], version: i64, conflicts: &mut Vec<String>) -> bool {
-    let newest = replicas
+/// Whether the record, or else the newest marker, shows a removal. A later push overrides it: the
+/// undelete may not have reached a disk.
+fn is_removed(
+    replicas: &[DiskReplica],
+    record: &FoundRecord,
+    version: i64,
+    conflicts: &mut Vec<String>,
+) -> bool {
+    let marked = replicas
         .iter()
         .filter_map(|replica| replica.stored.removal)
-        .max_by_key(|marker| marker.changed_at);
-    let Some(removal) = newest.filter(|marker| marker.removed) else { return false };
-    let removed = version <= removal.version;
+        .max_by_key(|marker| marker.changed_at)
+        .and_then(|marker| marker.removed.then_some(marker.version));
+    let removed_at = record.claimed().map_or(marked, |record| record.removed_at_version);
+    let Some(removed_at) = removed_at else { return false };
+    let removed = version <= removed_at;
     let note = if removed {
         "was removed and stays removed; `trued repo undelete` restores it"
     } else {
@@ -214,6 +233,10 @@ mod tests {
 
     const ID: RepositoryId = RepositoryId(9);
 
+    fn decide(id: RepositoryId, replicas: &[DiskReplica]) -> RestoreDecision {
+        super::decide(id, replicas, &FoundRecord::Absent)
+    }
+
     fn replica(fileserver: i64, name: &str, version: i64, sum: Option<u8>) -> DiskReplica {
         let identity = ReplicaIdentity {
             repository: ID,
@@ -229,6 +252,7 @@ mod tests {
             problem: None,
             bytes: ByteSize::from_i64(10 * fileserver),
             epochs: EpochsResponse { repair: fileserver, push: 7 - fileserver },
+            record: None,
             removal: None,
         };
         DiskReplica {

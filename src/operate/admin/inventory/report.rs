@@ -1,6 +1,6 @@
 //! What a rebuild changed, and the conflicts that it found.
 
-use super::branch_rules::RestoredBranchRules;
+use super::description::PolicyReport;
 use serde::Serialize;
 
 /// Maximum number of conflicts in the report.
@@ -30,9 +30,13 @@ pub struct RebuildReport {
     pub removed: u64,
     /// Number of known repositories that were undeleted.
     pub undeleted: u64,
+    /// Number of repositories whose labels and settings were recovered from their record.
+    pub records: u64,
+    /// Number of repositories that were accepted without a record.
+    pub accepted: u64,
     /// Highest repository ID that a scanned fileserver has ever stored.
     pub highest: i64,
-    pub branch_rules: RestoredBranchRules,
+    pub policy: PolicyReport,
     /// Number of conflicts that need an operator.
     pub unresolved: u64,
     /// Inconsistencies that were found.

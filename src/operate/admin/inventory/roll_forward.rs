@@ -7,9 +7,9 @@
 use super::DiskReplica;
 use std::collections::BTreeSet;
 use trued_db::rebuild::{RestoredRepository, RollForward};
-use trued_model::Timestamp;
 use trued_model::fleet::{Replica, ReplicaState, Repository, quorum};
 use trued_model::id::FileserverId;
+use trued_model::record::RepositoryRecord;
 
 /// The fileservers that may store replicas but were not scanned.
 #[derive(Debug, Default)]
@@ -30,52 +30,44 @@ impl Unscanned {
     }
 }
 
-/// A name on disk that differs from the name in the database.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) struct StoredName {
-    pub(super) name: String,
-    /// Whether all replicas have this name.
-    pub(super) unanimous: bool,
-    /// Whether a repair that the database does not know may have written it.
-    pub(super) after_repair: bool,
+/// How a repository gets its name.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum NameChange {
+    Rename,
+    Undelete,
 }
 
 /// The changes that the disks show for one repository.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Changes {
-    /// Whether the repository was undeleted.
-    pub(super) undelete: bool,
-    pub(super) name: Option<StoredName>,
+    pub(super) name: Option<NameChange>,
     /// New refs or a new placement.
     pub(super) content: Option<RollForward>,
     /// Why an operator must choose the authoritative replica.
     pub(super) dispute: Option<&'static str>,
-    /// When the repository was removed.
-    pub(super) removed_at: Option<Timestamp>,
+    pub(super) remove: bool,
     /// Whether a replica may be on an unscanned fileserver. If so, nothing may be applied.
     pub(super) incomplete: bool,
 }
 
 /// Compares a repository's rows with its replicas on disk, of which `found` is the summary.
+/// `record` is their record, unless the database's is newer.
 pub(super) fn compare(
     row: &Repository,
     recorded: &[Replica],
     disks: &[DiskReplica],
     found: &RestoredRepository,
+    record: Option<&RepositoryRecord>,
     unscanned: &Unscanned,
 ) -> Changes {
     let stored = || disks.iter().map(|disk| &disk.stored);
-    let identities = || stored().filter_map(|stored| stored.identity.as_ref());
     let pushed = found.version > row.version;
     // A replica without a checksum may report its fileserver's highest epoch instead of its own.
     let repaired =
         stored().any(|stored| stored.checksum.is_some() && stored.epochs.repair > row.repair_epoch);
 
-    let marker =
-        stored().filter_map(|stored| stored.removal).max_by_key(|marker| marker.changed_at);
-    let undelete = row.removed_at.is_some_and(|removed_at| {
-        pushed || marker.is_some_and(|marker| !marker.removed && marker.changed_at > removed_at)
-    });
+    let is_live = record.is_some_and(|record| record.removed_at_version.is_none());
+    let undelete = row.removed_at.is_some() && (pushed || is_live);
     if row.removed_at.is_some() && !undelete {
         return Changes::default();
     }
@@ -107,23 +99,17 @@ pub(super) fn compare(
         },
     });
 
-    let names = || identities().map(|identity| &identity.name);
-    let differing_name =
-        std::iter::once(&found.name).chain(names()).find(|name| **name != row.name);
-    let name = differing_name.filter(|_| !undelete).map(|name| StoredName {
-        name: name.clone(),
-        unanimous: names().all(|other| other == name),
-        after_repair: repaired,
-    });
-
-    let dispute = objection.filter(|_| new_refs);
-    let removal = marker.filter(|marker| found.removed && marker.version >= row.version);
+    let removed_at = record.and_then(|record| record.removed_at_version);
+    let name = if undelete {
+        Some(NameChange::Undelete)
+    } else {
+        record.filter(|record| record.name != row.name).map(|_| NameChange::Rename)
+    };
     Changes {
-        undelete,
         name,
         content,
-        dispute,
-        removed_at: removal.filter(|_| dispute.is_none()).map(|marker| marker.changed_at),
+        dispute: objection.filter(|_| new_refs),
+        remove: found.removed && removed_at >= Some(row.version),
         incomplete: unscanned.may_store(recorded, disks.len(), voters),
     }
 }
@@ -141,11 +127,12 @@ fn placement_differs(recorded: &[Replica], disks: &[DiskReplica], unscanned: &Un
 #[cfg(test)]
 mod tests {
     use super::super::reconcile::decide;
+    use super::super::records::FoundRecord;
     use super::*;
-    use trued_model::ByteSize;
     use trued_model::checksum::Checksum;
-    use trued_model::contents::{EpochsResponse, RemovalMarker, StoredReplica};
+    use trued_model::contents::{EpochsResponse, StoredReplica};
     use trued_model::wire::ReplicaIdentity;
+    use trued_model::{ByteSize, Timestamp};
     use trued_planner::testing::{authoritative_checksum, repository};
 
     const NEW: Checksum = Checksum { key: 1, sum: [201; 32] };
@@ -170,6 +157,7 @@ mod tests {
             problem: None,
             bytes: ByteSize::new(1),
             epochs: EpochsResponse { repair: 4, push: 0 },
+            record: None,
             removal: None,
         };
         on.iter()
@@ -186,8 +174,8 @@ mod tests {
             names: unscanned.iter().map(|id| format!("fs-{id}")).collect(),
             ids: unscanned.iter().copied().map(FileserverId).collect(),
         };
-        let found = decide(row.id, disks).restored.unwrap();
-        compare(row, &repository(1, &[1, 2, 3]).replicas, disks, &found, &unscanned)
+        let found = decide(row.id, disks, &FoundRecord::Absent).restored.unwrap();
+        compare(row, &repository(1, &[1, 2, 3]).replicas, disks, &found, None, &unscanned)
     }
 
     fn rolls_forward(disks: &[DiskReplica], unscanned: &[i64]) -> bool {
@@ -228,23 +216,18 @@ mod tests {
     }
 
     #[test]
-    fn follows_the_newest_removal_marker() {
-        let mut disks = disks(&[1, 2, 3], 1, authoritative_checksum());
-        disks[0].stored.removal = Some(RemovalMarker {
-            removed: true,
-            changed_at: Timestamp::from_millis(10),
-            version: 1,
-        });
-        assert_eq!(changes(&row(), &disks, &[]).removed_at, Some(Timestamp::from_millis(10)));
-        let pushed_later = Repository { version: 2, ..row() };
-        assert_eq!(changes(&pushed_later, &disks, &[]).removed_at, None);
-        disks[1].stored.removal = Some(RemovalMarker {
-            removed: false,
-            changed_at: Timestamp::from_millis(20),
-            version: 1,
-        });
-        let removed = |at| Repository { removed_at: Some(Timestamp::from_millis(at)), ..row() };
-        assert!(changes(&removed(10), &disks, &[]).undelete);
-        assert_eq!(changes(&removed(30), &disks, &[]), Changes::default());
+    fn follows_the_recorded_removal_unless_a_push_followed() {
+        let disks = disks(&[1, 2, 3], 1, authoritative_checksum());
+        let recorded = |row: &Repository, removed_at_version| {
+            let record = RepositoryRecord { removed_at_version, ..RepositoryRecord::default() };
+            let record = FoundRecord::Usable { record, is_everywhere: true };
+            let found = decide(row.id, &disks, &record).restored.unwrap();
+            compare(row, &[], &disks, &found, record.usable(), &Unscanned::default())
+        };
+        assert!(recorded(&row(), Some(1)).remove);
+        assert!(!recorded(&Repository { version: 2, ..row() }, Some(1)).remove);
+        let removed = Repository { removed_at: Some(Timestamp::from_millis(10)), ..row() };
+        assert_eq!(recorded(&removed, None).name, Some(NameChange::Undelete));
+        assert_eq!(changes(&removed, &disks, &[]), Changes::default());
     }
 }

@@ -122,7 +122,7 @@ async fn compare_page(
             if report.differences.len() >= MAX_LISTED_DIFFERENCES {
                 continue;
             }
-            if row.is_none() && repositories::find_import(db, *id).await?.is_some() {
+            if row.is_none() && repositories::unfinished::find(db, *id).await?.is_some() {
                 detail = String::from("database: unfinished import; disk: a replica of it");
             }
             report.differences.push(InventoryDifference {
@@ -254,6 +254,7 @@ mod tests {
             problem,
             bytes: ByteSize::new(1),
             epochs,
+            record: None,
             removal: None,
         }
     }

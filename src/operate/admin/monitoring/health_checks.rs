@@ -35,6 +35,8 @@ mod redundancy;
 mod repositories;
 mod service;
 
+pub use dependencies::MISSING_KEY_HINT;
+
 /// Window over which push failures are counted.
 pub const PUSH_FAILURE_WINDOW: Duration = Duration::from_mins(10);
 
@@ -76,6 +78,10 @@ pub struct HealthInputs<'a> {
     pub breakers: &'a [CircuitBreaker],
     /// Per fileserver, the number of replicas whose repository has neither a row nor a tombstone.
     pub unknown_replicas: &'a [(String, i64)],
+    /// Descriptions of some interrupted forks and imports.
+    pub interrupted: &'a [String],
+    /// Names of some repositories whose record a rebuild did not find.
+    pub unrecorded: &'a [String],
     /// Repositories with a replica that is ahead of the database.
     pub ahead_of_database: &'a [String],
     /// Some of the repositories that have lost LFS objects.
@@ -106,6 +112,8 @@ pub struct HealthInputs<'a> {
     pub redis_error: Option<&'a str>,
     /// What the running components cannot use.
     pub dependency_errors: &'a [DependencyErrors],
+    /// Whether the backup store may lack chains since it was emptied or replaced.
+    pub backups_await_refill: bool,
     /// The exceptions in force.
     pub exceptions: &'a [Exception],
     /// Describes each exception that stops or slows healing or backups.
@@ -131,6 +139,8 @@ impl<'a> HealthInputs<'a> {
             drains: &[],
             breakers: &[],
             unknown_replicas: &[],
+            interrupted: &[],
+            unrecorded: &[],
             ahead_of_database: &[],
             lost_lfs: &[],
             confining_rules: &[],
@@ -146,6 +156,7 @@ impl<'a> HealthInputs<'a> {
             database_error: None,
             redis_error: None,
             dependency_errors: &[],
+            backups_await_refill: false,
             exceptions: &[],
             hindrances: &[],
             now: Timestamp::EPOCH,
@@ -240,6 +251,8 @@ fn run_check(code: HealthCode, inputs: &HealthInputs<'_>) -> Option<Problem> {
         HealthCode::RedisDown => dependencies::redis_down(inputs),
         HealthCode::LfsStoreDown => dependencies::lfs_store_down(inputs),
         HealthCode::BackupStoreDown => dependencies::backup_store_down(inputs),
+        HealthCode::BackupStoreReplaced => dependencies::backup_store_replaced(inputs),
+        HealthCode::RecoveryKeyMissing => dependencies::recovery_key_missing(inputs),
         HealthCode::DrainStalled => fileservers::drain_stalled(inputs),
         HealthCode::HeadroomLow => fileservers::headroom_low(inputs),
         HealthCode::FileserverDown => fileservers::fileserver_down(inputs),

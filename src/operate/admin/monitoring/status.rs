@@ -152,8 +152,16 @@ pub(crate) async fn assess(
     let GoalFacts { states, failing, overdue, outlooks, unapplied_edit } = goal_facts?;
     let ControlFacts { breakers, held, drains, exceptions, components, key_errors, saturated } =
         control_facts?;
-    let RepositoryFacts { repositories, unknown, ahead, recent_pushes, failures, stalled } =
-        repository_facts?;
+    let RepositoryFacts {
+        repositories,
+        unknown,
+        ahead,
+        interrupted,
+        unrecorded,
+        recent_pushes,
+        failures,
+        stalled,
+    } = repository_facts?;
 
     let dependency_errors = dependency_errors::since(db, now - liveness::HEARTBEAT_TIMEOUT).await?;
     let is_expected = |server: &&Fileserver| !health_checks::is_retired_or_lost(server, &drains);
@@ -183,6 +191,8 @@ pub(crate) async fn assess(
         drains: &drains,
         breakers: &breakers,
         unknown_replicas: &unknown,
+        interrupted: &interrupted,
+        unrecorded: &unrecorded,
         ahead_of_database: &ahead,
         lost_lfs: &lost_lfs,
         confining_rules: &confining_rules,
@@ -198,6 +208,7 @@ pub(crate) async fn assess(
         database_error: db_error,
         redis_error: redis_error.as_deref(),
         dependency_errors: &dependency_errors,
+        backups_await_refill: trued_db::storage::backups::awaits_refill(db).await?,
         exceptions: &exceptions,
         hindrances: &gather::hindrances(&definitions, &exceptions),
         now,

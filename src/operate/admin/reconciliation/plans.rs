@@ -10,7 +10,7 @@ use crate::state::Admin;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use trued_api_types::{ChangeSource, PlanRequest, PlanResponse};
-use trued_db::policy::fleet_settings;
+use trued_db::reconcile::recovery_hold;
 use trued_db::reconcile::revisions;
 use trued_db::topology::fileservers;
 use trued_model::operator::{Operator, OperatorRole};
@@ -112,7 +112,7 @@ pub(crate) async fn review(
     current: Arc<Definitions>,
     source: Option<ChangeSource>,
 ) -> Result<Proposal, AdminError> {
-    let ends_hold = source.is_some() && fleet_settings::awaits_goals(&admin.db).await?;
+    let ends_hold = source.is_some() && recovery_hold::awaits_policy(&admin.db).await?;
     let files = operator_files(admin, &current, source).await?;
     let review = trued_revisions::review(&admin.db, &admin.source, current, files);
     let mut proposal = Box::pin(review).await?;

@@ -13,7 +13,7 @@ use crate::validate::reason;
 use trued_api_types::{
     ApplyRequest, ApplyResponse, ChangeSource, HistoryQuery, RevisionDetails, RevisionList,
 };
-use trued_db::policy::fleet_settings;
+use trued_db::reconcile::recovery_hold;
 use trued_db::reconcile::revisions;
 use trued_model::humanize::format_list_with;
 use trued_model::operator::{Operator, OperatorRole};
@@ -41,7 +41,7 @@ pub async fn apply(
     if current.revision != base {
         return Err(superseded(base));
     }
-    let is_rebuilt = fleet_settings::awaits_goals(&admin.db).await?;
+    let is_rebuilt = recovery_hold::awaits_policy(&admin.db).await?;
     if is_rebuilt {
         check_after_rebuild(&operator, &request.source)?;
     }

@@ -1,6 +1,7 @@
 //! Operation that reverses a goal's destructive repairs. A rollback restores files, not data.
 
 use crate::change::Change;
+use crate::content::recovery;
 use crate::error::AdminError;
 use crate::loaded_goals::fresh_definitions;
 use crate::pagination::truncate_page;
@@ -140,6 +141,7 @@ pub async fn undo(
     goal: String,
     request: UndoGoalRequest,
 ) -> Result<UndoGoalResponse, AdminError> {
+    recovery::check_writable(admin).await?;
     let UndoGoalRequest { since, before, reason, dry_run } = request;
     let definitions = fresh_definitions(admin).await?;
     let actions = budgets::actions(&admin.db, &goal, before.map(FindingId), PAGE_SIZE + 1).await?;
@@ -251,7 +253,7 @@ impl GoalUndo<'_> {
                     let detail = json!({ "id": id, "was": name, "undoes": self.goal });
                     let db = self.change.audited(AuditAction::RepoUndelete, name, detail);
                     repositories::undelete(&db, id, name).await?;
-                    self.admin.storage.deliver_removal_markers(id).await;
+                    self.admin.storage.deliver_records(id..=id).await;
                 }
                 self.undeleted.insert(name.clone());
             }

@@ -8,8 +8,9 @@ use super::csrf;
 use crate::MAX_BODY_BYTES;
 use crate::error::ApiError;
 use axum::body::{Body, Bytes};
-use axum::extract::Request;
+use axum::extract::{DefaultBodyLimit, Request};
 use bytes::BytesMut;
+use trued_model::fleet_description::MAX_DESCRIPTION_BYTES;
 use trued_runtime::body::BodyDeadline;
 use trued_runtime::memory::Reservation;
 
@@ -18,7 +19,7 @@ const BODY_OVERHEAD: usize = 4;
 
 /// Buffers a non-binary body and rejects it if it contains NUL.
 pub(super) async fn buffer_and_validate(
-    request: Request,
+    mut request: Request,
     deadline: BodyDeadline,
     memory: &mut Reservation,
 ) -> Result<Request, ApiError> {
@@ -27,8 +28,12 @@ pub(super) async fn buffer_and_validate(
         "application/json" => escapes_nul,
         _ => encodes_nul,
     };
+    // A fleet description contains what many requests have sent.
+    let is_description = request.uri().path() == "/api/v1/policy/restore";
+    let limit = if is_description { MAX_DESCRIPTION_BYTES } else { MAX_BODY_BYTES };
+    DefaultBodyLimit::max(limit).apply(&mut request);
     let (parts, body) = request.into_parts();
-    let body = read_body(body, deadline, memory).await?;
+    let body = read_body(body, limit, deadline, memory).await?;
     if has_nul(&body) {
         return Err(ApiError::bad_request(
             "the request body must not contain NUL characters; nothing was changed",
@@ -40,6 +45,7 @@ pub(super) async fn buffer_and_validate(
 /// Reads a body within the size limit, the deadline and the memory budget.
 async fn read_body(
     body: Body,
+    limit: usize,
     mut deadline: BodyDeadline,
     memory: &mut Reservation,
 ) -> Result<Bytes, ApiError> {
@@ -51,10 +57,8 @@ async fn read_body(
             ApiError::bad_request(format!("cannot read the request body: {error}"))
         })?;
         let length = buffer.len() + chunk.len();
-        if length > MAX_BODY_BYTES {
-            return Err(ApiError::bad_request(format!(
-                "the request body exceeds {MAX_BODY_BYTES} bytes"
-            )));
+        if length > limit {
+            return Err(ApiError::bad_request(format!("the request body exceeds {limit} bytes")));
         }
         memory.grow_to(length * BODY_OVERHEAD)?;
         buffer.extend_from_slice(&chunk);

@@ -1,10 +1,12 @@
 //! Stand-ins for the agents, the goals and the simulator.
 
 use futures::future::BoxFuture;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use trued_admin::Simulator;
 use trued_admin::storage::{ForkOrder, RefOutcome, Storage};
 use trued_db::Database;
+use trued_db::storage::repositories::forking::ForkOutcome;
 use trued_goals::{Goal, SqlEngine};
 use trued_model::Timestamp;
 use trued_model::fleet::{Fileserver, Repository};
@@ -16,7 +18,7 @@ use trued_model::simulation::{Scenario, SimulationError, SimulationReport};
 use trued_model::wire::content::{Answer, Commit, ContentQuery, Identity, Paged, RefEntry};
 use trued_model::wire::push::{RefCommand, RefName};
 use trued_replication::creation::RepositoryCreator;
-use trued_replication::creation::fork::ForkError;
+use trued_replication::creation::fork::{ForkAdoption, ForkError};
 use trued_revisions::{ActiveDefinitions, Definitions};
 use trued_rpc::AgentClient;
 use trued_runtime::body::ByteStream;
@@ -158,19 +160,22 @@ impl Storage for AcceptingStorage {
         Box::pin(async { Err(ForkError::Unavailable("there are no agents".to_owned())) })
     }
 
+    fn adopt_fork<'a>(
+        &'a self,
+        _: ForkAdoption<'a>,
+    ) -> BoxFuture<'a, Result<ForkOutcome, ForkError>> {
+        Box::pin(async { Err(ForkError::Unavailable("there are no agents".to_owned())) })
+    }
+
     fn undo(&self, _: RepositoryId, _: UndoOrder) -> BoxFuture<'_, Result<UndoPlan, UndoError>> {
         Box::pin(async { Ok(UndoPlan::default()) })
     }
 
-    fn deliver_branch_rules(&self) -> BoxFuture<'_, trued_db::Result<usize>> {
+    fn deliver_description(&self) -> BoxFuture<'_, trued_db::Result<usize>> {
         Box::pin(async { Ok(1) })
     }
 
-    fn newest_branch_rules_version(&self) -> BoxFuture<'_, trued_db::Result<i64>> {
-        Box::pin(async { Ok(0) })
-    }
-
-    fn deliver_removal_markers(&self, _: RepositoryId) -> BoxFuture<'_, ()> {
+    fn deliver_records(&self, _: RangeInclusive<RepositoryId>) -> BoxFuture<'_, ()> {
         Box::pin(async {})
     }
 }

@@ -9,7 +9,7 @@ use axum::{Json, Router};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 use trued_db::Database;
-use trued_db::storage::repositories::find_import;
+use trued_db::storage::repositories::unfinished;
 use trued_db::testing::query;
 use trued_db::topology::fileservers;
 use trued_model::checksum::Checksum;
@@ -138,15 +138,15 @@ async fn failed_import_is_abandoned_only_if_it_is_not_worth_resuming() {
         ([BadRequest, BadRequest], "bad-request", false),
         ([Exists, Failed], "replanned", false),
         // These may be a repository that a restored database has lost.
-        ([Exists, Exists], "/abandon", true),
-        ([Exists, DatabaseBehind], "/abandon", true),
+        ([Exists, Exists], "trued repo abandon", true),
+        ([Exists, DatabaseBehind], "trued repo abandon", true),
     ] {
         let (fixture, _agents) = fleet(&[Rejects(codes[0]), Rejects(codes[1]), Writes(7)]).await;
         let import = fixture.begin_import("a").await;
         let (_, problem) = fixture.import("a", "", "PACK").await;
         assert!(problem.to_string().contains(text), "{problem}");
-        let found = find_import(&fixture.api.admin.db, import.id).await.unwrap();
-        assert_eq!(found, is_kept.then_some(import), "{codes:?}");
+        let found = unfinished::find(&fixture.api.admin.db, import.id).await.unwrap();
+        assert_eq!(found.map(|found| found.plan), is_kept.then_some(import), "{codes:?}");
         let (status, _) = fixture.send("GET", "/api/v1/repositories/a", None).await;
         assert_eq!(status, StatusCode::NOT_FOUND);
     }

@@ -36,7 +36,21 @@ async fn join_as(
     request: JoinRequest,
 ) -> Result<FleetMembership, String> {
     let joined = join(&fixture.api.admin, identity(seed).public_key(), request).await;
-    joined.map_err(|error| error.message)
+    joined.map(|response| response.membership).map_err(|error| error.message)
+}
+
+#[tokio::test]
+async fn only_controllers_and_workers_get_the_recovery_key() {
+    let fixture = fleet().await;
+    let admin = &fixture.api.admin;
+    for (&role, seed) in Role::ALL.iter().zip(1..) {
+        let token = create_token(&fixture, role.as_str(), role).await;
+        let request = request(&token, &format!("new-{role}"), role);
+        let joined = join(admin, identity(seed).public_key(), request).await.unwrap();
+        let is_entitled = matches!(role, Role::Controller | Role::Worker);
+        assert_eq!(joined.recovery_keys, is_entitled.then(|| admin.recovery_keys.to_file()));
+    }
+    fixture.scratch.close().await;
 }
 
 #[tokio::test]
@@ -155,7 +169,7 @@ async fn token_for_a_fileserver_waits_until_its_agent_has_stopped() {
     let token = created["token"].as_str().unwrap();
 
     let refused = join(admin, identity(2).public_key(), request(token, "fs-1", Role::Agent)).await;
-    let error = crate::error::ApiError::from(refused.unwrap_err());
+    let error = crate::error::ApiError::from(refused.err().unwrap());
     assert!(error.body.message.contains("fs-1 is still running"), "{}", error.body.message);
     assert_eq!(error.body.code, "unavailable", "the client retries");
     assert!(components::list(&admin.db).await.unwrap().contains(&running));

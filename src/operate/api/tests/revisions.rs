@@ -149,7 +149,7 @@ async fn destructive_change_needs_an_admin_and_the_number_of_subjects() {
 async fn only_an_admin_confirms_the_goals_after_a_rebuild() {
     for fixture in fleets().await {
         let operator = fixture.token("olga", "operator").await;
-        let rebuilt = "UPDATE fleet_settings SET rebuilt_at = 1";
+        let rebuilt = "UPDATE fleet_settings SET recovery_hold = 'policy'";
         trued_db::testing::query(&fixture.api.admin.db, rebuilt).execute().await.unwrap();
         let builtin = request(json!({ "files": {} }), 1);
         let status = post_as(&fixture, &operator, "/api/v1/revisions", &builtin).await;

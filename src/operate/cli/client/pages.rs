@@ -3,8 +3,8 @@
 use super::ApiClient;
 use trued_api_types::operation::{Operation, encoding};
 use trued_api_types::{
-    AuditList, LaggingReplicaList, MirrorList, PageQuery, PushList, RepositoryList, RevisionList,
-    SshKeyList, TokenList,
+    AuditList, InterruptedImportList, LaggingReplicaList, MirrorList, PageQuery, PushList,
+    RepositoryList, RevisionList, SshKeyList, TokenList,
 };
 
 /// A response that holds part of a list.
@@ -44,6 +44,7 @@ macro_rules! impl_page {
 }
 
 impl_page!(AuditList, i64, changes);
+impl_page!(InterruptedImportList, String, imports);
 impl_page!(LaggingReplicaList, String, replicas);
 impl_page!(MirrorList, String, mirrors);
 impl_page!(PushList, i64, pushes);

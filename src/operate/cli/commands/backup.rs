@@ -1,6 +1,7 @@
 //! `trued backup`. Listing and restoring read the backup store directly, so they need nothing from
 //! the fleet that wrote it.
 
+mod in_place;
 mod list;
 mod restore;
 
@@ -15,7 +16,9 @@ use restore::RestoreArgs;
 use trued_api_types::{BackupRequest, RequestBackup};
 use trued_backup::{BackupError, ListedPoint, RepositoryBackup};
 use trued_model::Timestamp;
+use trued_model::id::RepositoryId;
 use trued_object_store::Store;
+use trued_runtime::recovery_key::RecoveryKeys;
 
 const LIST_HINT: &str = "`trued backup list [NAME]` shows the fleets, repositories and points";
 
@@ -40,7 +43,7 @@ pub enum BackupSubcommand {
     },
     /// List the repositories in the backup store, or the backup points of one. Needs no fleet.
     ///
-    /// Checks manifests only. Exit code 1: one of them is corrupt.
+    /// Checks manifests only. Exit code 1: one of them is corrupt or cannot be authenticated.
     #[command(after_help = examples(&["trued backup list team/site --from s3://backups/trued"]))]
     List {
         /// Current or former repository name.
@@ -51,7 +54,7 @@ pub enum BackupSubcommand {
         #[arg(long, default_value_t = 1000, value_name = "N", conflicts_with = "name")]
         limit: usize,
     },
-    /// Restore one repository or all from the backup store. Never overwrites a repository.
+    /// Restore one repository or all from the backup store.
     ///
     /// Each repository is verified in a temporary directory (TMPDIR) and then imported; --dry-run
     /// stops after the verification. Run the command again to resume.
@@ -71,6 +74,9 @@ pub struct BackupSourceArgs {
     /// ID of the fleet that wrote the backups, if the store has several.
     #[arg(long, value_name = "ID")]
     pub fleet: Option<String>,
+    /// Trust backups that are unsigned, or whose recovery key is lost.
+    #[arg(long)]
+    pub allow_unauthenticated: bool,
 }
 
 pub async fn run(global: &GlobalArgs, args: BackupCommand) -> anyhow::Result<Exit> {
@@ -87,6 +93,9 @@ pub async fn run(global: &GlobalArgs, args: BackupCommand) -> anyhow::Result<Exi
         BackupSubcommand::List { name: None, source, limit } => {
             list::repositories(global, &Source::open(global, &source).await?, limit).await
         }
+        BackupSubcommand::Restore(args) if args.in_place => {
+            Box::pin(in_place::run(global, &args)).await
+        }
         BackupSubcommand::Restore(args) => Box::pin(restore::run(global, &args)).await,
     }
 }
@@ -95,6 +104,8 @@ pub async fn run(global: &GlobalArgs, args: BackupCommand) -> anyhow::Result<Exi
 struct Source {
     store: Store,
     fleets: Vec<String>,
+    keys: RecoveryKeys,
+    allows_unauthenticated: bool,
 }
 
 impl Source {
@@ -113,15 +124,24 @@ impl Source {
             }
             fleets = vec![fleet.clone()];
         }
-        Ok(Self { store, fleets })
+        let keys = trued_server::recovery_key::load(&config)?;
+        Ok(Self { store, fleets, keys, allows_unauthenticated: args.allow_unauthenticated })
+    }
+
+    fn backup(&self, fleet: &str, id: RepositoryId) -> RepositoryBackup {
+        RepositoryBackup::new(self.store.clone(), self.keys.clone(), fleet, id)
+            .allowing_unauthenticated(self.allows_unauthenticated)
     }
 
     /// Returns the repositories that have had `name` and have a point at or before `until`.
     async fn find(&self, name: &str, until: Timestamp) -> Result<Vec<History>, BackupError> {
         let mut found = Vec::new();
-        for backup in trued_backup::find(&self.store, name).await? {
-            if self.fleets.contains(&backup.fleet) {
-                found.extend(History::read(backup, until).await?);
+        for (fleet, id) in trued_backup::find(&self.store, name).await? {
+            if self.fleets.contains(&fleet)
+                && let Some(history) = History::read(self.backup(&fleet, id), until).await?
+                && history.may_have_had(name).await?
+            {
+                found.push(history);
             }
         }
         Ok(found)
@@ -140,10 +160,10 @@ struct History {
     points: Vec<ListedPoint>,
     /// The last of `points`.
     newest: ListedPoint,
-    /// The name in the newest readable manifest.
+    /// The name in the newest usable manifest or, failing that, in an unauthenticated one.
     name: Option<String>,
-    /// Whether a newer manifest than that one is corrupt.
-    corrupt: bool,
+    /// Whether any manifest is usable.
+    is_usable: bool,
     /// Whether the repository is removed now.
     removed: bool,
 }
@@ -155,20 +175,23 @@ impl History {
         points.retain(|point| point.id.created_at <= until);
         let Some(&newest) = points.last() else { return Ok(None) };
 
-        let mut name = None;
-        let mut corrupt = false;
-        for point in points.iter().rev().filter(|point| point.complete) {
-            match backup.manifest(point.id).await {
-                Ok(manifest) => {
-                    name = Some(manifest.info.name);
-                    break;
-                }
-                Err(BackupError::Corrupt { .. }) => corrupt = true,
-                Err(error) => return Err(error),
-            }
+        let mut manifest = backup.newest_manifest(&points).await?;
+        let is_usable = manifest.is_some();
+        if !is_usable {
+            // Nothing can be restored, so this name appears only in messages.
+            let trusting = backup.clone().allowing_unauthenticated(true);
+            manifest = trusting.newest_manifest(&points).await?;
         }
-
+        let name = manifest.map(|manifest| manifest.info.name);
         let removed = backup.is_removed().await?;
-        Ok(Some(Self { backup, points, newest, name, corrupt, removed }))
+        Ok(Some(Self { backup, points, newest, name, is_usable, removed }))
+    }
+
+    /// Confirms an entry of the name index. A forged one would pass off one repository as another.
+    async fn may_have_had(&self, name: &str) -> Result<bool, BackupError> {
+        if !self.is_usable || self.name.as_deref() == Some(name) {
+            return Ok(true);
+        }
+        self.backup.was_named(name).await
     }
 }

@@ -139,17 +139,7 @@ fn format_list(list: &BranchRuleList) -> String {
         return "no branch rules".to_owned();
     }
     let header = ["NAME", "REPOSITORIES", "LABELS", "REFS", "USERS", "FORCE PUSH", "DELETION"];
-    let mut lines = vec![output::table(&header, list.rules.iter().map(format_row))];
-    for BranchRuleDetails { name, unlabelled, .. } in &list.rules {
-        if let Some(ids) = unlabelled {
-            lines.push(format!(
-                "{name} ignores the labels of repositories {} to {}, which were lost with the \
-                 database; restore the labels, then set the rule again",
-                ids.first, ids.last
-            ));
-        }
-    }
-    lines.join("\n")
+    output::table(&header, list.rules.iter().map(format_row))
 }
 
 fn format_row(details: &BranchRuleDetails) -> Vec<String> {

@@ -10,12 +10,12 @@ use crate::help::examples;
 use crate::{output, settings};
 use clap::{Args, Subcommand};
 use std::sync::Arc;
-use trued_config::{Config, ConfigLayers, DisplayedValue};
+use trued_config::{ConfigLayers, DisplayedValue};
 use trued_model::grant::Role;
 use trued_model::humanize::format_count;
 use trued_model::rng::Rng;
 use trued_runtime::random;
-use trued_server::{ProcessConfig, database, dependencies, stores};
+use trued_server::{ProcessConfig, database, dependencies, recovery_key, stores};
 
 #[derive(Debug, Args)]
 pub struct ConfigCommand {
@@ -58,7 +58,8 @@ pub async fn run(global: &GlobalArgs, args: &ConfigCommand) -> anyhow::Result<Ex
             let mut message =
                 format!("the configuration is valid; it sets {}", format_count(set_count, "key"));
             if *connect && roles != [Role::Agent] {
-                let mut results = vec![message, Box::pin(check_connectivity(config)).await?];
+                let connected = Box::pin(check_connectivity(&process, roles)).await?;
+                let mut results = vec![message, connected];
                 let stores = Box::pin(stores::check_writable(config, roles)).await?;
                 results.extend(stores.iter().map(|key| format!("{key} accepts writes")));
                 message = results.join("; ");
@@ -96,13 +97,22 @@ fn show(global: &GlobalArgs, layers: &ConfigLayers, origins: bool) -> anyhow::Re
 const PLACEHOLDER_FLEET_ID: &str = "check";
 
 /// Connects to the database and Redis, and describes their status.
-async fn check_connectivity(config: &Config) -> anyhow::Result<String> {
+async fn check_connectivity(process: &ProcessConfig, roles: &[Role]) -> anyhow::Result<String> {
+    let config = &process.config;
     let mut results = Vec::new();
     if config.database.url.is_empty() {
         results.push("no database is configured");
     } else {
-        database::open_ready(&config.database.url).await?.close().await;
+        let db = database::open_ready(&config.database.url).await?;
         results.push("the database is reachable and its schema is up to date");
+        // The default path depends on a component's --credentials, which this command lacks.
+        if process.layers.parsed().recovery.key_file.is_some()
+            && roles.iter().any(|role| matches!(role, Role::Controller | Role::Worker))
+        {
+            recovery_key::check(&db, config).await?;
+            results.push("recovery.key_file contains the fleet's key");
+        }
+        db.close().await;
     }
 
     let rng = Arc::new(Rng::new(random::seed()?));

@@ -200,7 +200,7 @@ async fn prepare(
 ) -> anyhow::Result<ProcessConfig> {
     let mut flags = flags.to_vec();
     flags.push(Flag::new("--join", "join.url", args.join));
-    let config = settings::for_process(global, &flags)?;
+    let config = settings::for_process(global, &flags)?.with_recovery_key_beside(credentials);
 
     let options = JoinOptions { token_file: args.join_token_file, name: args.name, role, agent };
     Box::pin(join::ensure_credentials(&config, credentials, options)).await?;

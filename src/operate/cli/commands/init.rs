@@ -1,4 +1,4 @@
-//! `trued init`: creates the schema, the first controller and the first tokens of a fleet.
+//! `trued init`: creates a fleet's schema, recovery key, first controller and first tokens.
 //!
 //! The credentials file is written last, so an interrupted run can be repeated.
 
@@ -21,7 +21,7 @@ use trued_model::operator::{Operator, OperatorRole};
 use trued_model::token::TokenKind;
 use trued_runtime::random;
 use trued_server::credentials::{self, PendingKey};
-use trued_server::{database, join};
+use trued_server::{database, join, recovery_key};
 
 /// Number of components that each initial join token admits.
 const JOIN_TOKEN_USES: u16 = 10;
@@ -33,7 +33,7 @@ const JOIN_TOKEN_HOURS: u64 = 24;
     "trued init --credentials /var/lib/trued/controller/credentials.json",
 ]))]
 pub struct InitArgs {
-    /// The first controller's credentials file to create. If it exists, nothing is changed.
+    /// The first controller's credentials file to create. If it exists, the fleet is kept.
     #[arg(long, value_name = "FILE")]
     pub credentials: PathBuf,
     /// Name of the first controller. Defaults to controller-HOSTNAME.
@@ -45,6 +45,9 @@ pub struct InitArgs {
     /// Write the tokens to admin.token and ROLE.token in this directory instead of printing them.
     #[arg(long, value_name = "DIR")]
     pub token_directory: Option<PathBuf>,
+    /// Rotate the recovery key, or replace a lost one.
+    #[arg(long)]
+    pub new_recovery_key: bool,
 }
 
 /// Tokens by role: `admin` or a component's role.
@@ -52,15 +55,22 @@ type Tokens = BTreeMap<&'static str, String>;
 
 pub async fn run(global: &GlobalArgs, args: InitArgs) -> anyhow::Result<Exit> {
     let flags = [Flag::database_url(args.database_url)];
-    let config = settings::load(global, &flags)?;
-    let url = database::require_url(config.database.url.clone())?;
     let path = &args.credentials;
+    let config = settings::for_process(global, &flags)?.with_recovery_key_beside(path).config;
+    let url = database::require_url(config.database.url.clone())?;
+    // An unusable key file must fail before anything changes.
+    recovery_key::load(&config)?;
 
     if path.exists() {
         let existing = credentials::read(path, Role::Controller)?;
-        let (_, fleet) = database::open_current(&url).await?;
+        let (db, fleet) = database::open_current(&url).await?;
         credentials::check_fleet(path, &existing, &fleet)?;
-        eprintln!("fleet {} is already initialized; nothing was changed", fleet.fleet_id);
+        match recovery_key::set_up(&db, &config, args.new_recovery_key).await? {
+            Some(notice) => eprintln!("{notice}"),
+            None => {
+                eprintln!("fleet {} is already initialized; nothing was changed", fleet.fleet_id);
+            }
+        }
         return print(global, &fleet.fleet_id, &Tokens::new());
     }
 
@@ -81,6 +91,9 @@ pub async fn run(global: &GlobalArgs, args: InitArgs) -> anyhow::Result<Exit> {
     key.save()?;
     let migration = migrate::apply(&db, &config).await?;
     eprintln!("{}", migration.message);
+    if let Some(notice) = recovery_key::set_up(&db, &config, args.new_recovery_key).await? {
+        eprintln!("{notice}");
+    }
 
     let request = AddComponentRequest {
         name: name.clone(),

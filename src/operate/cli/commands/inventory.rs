@@ -13,6 +13,7 @@ use crate::settings::{self, Flag};
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
 use trued_admin::inventory::InventoryContext;
+use trued_admin::inventory::description::{PolicyReport, PolicyState};
 use trued_admin::inventory::rebuild::{self, RebuildOptions};
 use trued_admin::inventory::report::{MAX_LISTED_CONFLICTS, RebuildReport};
 use trued_admin::inventory::verify::{self, MAX_LISTED_DIFFERENCES};
@@ -24,7 +25,7 @@ use trued_model::grant::{Credentials, Role};
 use trued_model::id::RepositoryId;
 use trued_model::settings::value::mask_url;
 use trued_server::local::{LocalAgents, LocalFleetOptions};
-use trued_server::{ProcessConfig, credentials, database};
+use trued_server::{ProcessConfig, credentials, database, recovery_key, stores};
 
 #[derive(Debug, Args)]
 pub struct InventoryCommand {
@@ -41,8 +42,9 @@ pub enum InventorySubcommand {
         #[command(flatten)]
         sources: InventoryArgs,
     },
-    /// Roll a restored or empty database forward to the replicas on disk. Does not modify them.
-    /// Exit code 3 if a conflict remains or a fileserver was not scanned.
+    /// Roll a restored or empty database forward to the policy and the replicas on disk. Does not
+    /// modify them. Exit code 3 if a conflict remains, a fileserver was not scanned or the policy
+    /// is not in force.
     #[command(after_help = examples(&["trued inventory rebuild --dry-run"]))]
     Rebuild {
         #[command(flatten)]
@@ -56,6 +58,12 @@ pub enum InventorySubcommand {
         /// Skip repositories up to this ID, to resume an interrupted rebuild.
         #[arg(long, value_name = "ID", value_parser = clap::value_parser!(i64).range(0..))]
         resume_after: Option<i64>,
+        /// Accept policy and repository records without the recovery key that signed them.
+        #[arg(long)]
+        allow_unauthenticated: bool,
+        /// Release the repositories whose record is lost. Set their labels and mirrors first.
+        #[arg(long)]
+        accept_unrecorded: bool,
         /// Show what would change without changing any repository.
         #[arg(long)]
         dry_run: bool,
@@ -90,7 +98,11 @@ pub async fn run(global: &GlobalArgs, command: InventoryCommand) -> anyhow::Resu
 
     let controller = controller_credentials(global, sources)?;
     let flags = [Flag::database_url(sources.database_url.as_deref())];
-    let ProcessConfig { layers, config, .. } = settings::for_process(global, &flags)?;
+    let mut process = settings::for_process(global, &flags)?;
+    if let Some(path) = &sources.credentials {
+        process = process.with_recovery_key_beside(path);
+    }
+    let ProcessConfig { layers, config, .. } = process;
 
     let url = database_url(global, sources, &config)?;
     let db = if is_rebuild {
@@ -111,13 +123,14 @@ pub async fn run(global: &GlobalArgs, command: InventoryCommand) -> anyhow::Resu
             fileservers: 0,
             zones: 0,
             respawn: false,
+            new_recovery_key: false,
             log_flags: up::log_flags(global),
         };
         agents = Box::pin(LocalAgents::start(&layers, &options, &db)).await?;
     }
 
     // An error is returned only after the agents have stopped.
-    let result = Box::pin(scan(global, &context, &command.subcommand)).await;
+    let result = Box::pin(scan(global, &config, &context, &command.subcommand)).await;
     if let Some(agents) = agents {
         agents.stop().await;
     }
@@ -128,6 +141,7 @@ pub async fn run(global: &GlobalArgs, command: InventoryCommand) -> anyhow::Resu
 /// Scans the disks and prints the report. Returns [`Exit::Open`] if work is left for the operator.
 async fn scan(
     global: &GlobalArgs,
+    config: &Config,
     context: &InventoryContext,
     subcommand: &InventorySubcommand,
 ) -> anyhow::Result<Exit> {
@@ -135,10 +149,24 @@ async fn scan(
         InventorySubcommand::Verify { sources } => {
             print_verify(global, &verify::offline(context, &sources.fileservers).await?)
         }
-        InventorySubcommand::Rebuild { sources, key_from, gone, resume_after, dry_run } => {
+        InventorySubcommand::Rebuild {
+            sources,
+            key_from,
+            gone,
+            resume_after,
+            allow_unauthenticated,
+            accept_unrecorded,
+            dry_run,
+        } => {
             let key_from =
                 key_from.as_ref().map(|path| credentials::read(path, Role::Agent)).transpose()?;
+            let recovery_keys = recovery_key::load(config)?;
+            let backup_store = stores::backup_store(config)?;
             let options = RebuildOptions {
+                recovery_keys: &recovery_keys,
+                backup_store: backup_store.as_ref(),
+                allow_unauthenticated: *allow_unauthenticated,
+                accept_unrecorded: *accept_unrecorded,
                 fileservers: &sources.fileservers,
                 gone,
                 key_from: key_from.as_ref(),
@@ -148,7 +176,9 @@ async fn scan(
             };
             let report = rebuild::run(context, &options).await?;
             output::print_value(global.output, &report, || render_rebuild(&report))?;
-            let is_consistent = report.unresolved == 0 && report.unscanned.is_empty();
+            let is_consistent = report.unresolved == 0
+                && report.unscanned.is_empty()
+                && report.policy.state != PolicyState::Held;
             Ok(if is_consistent { Exit::Done } else { Exit::Open })
         }
     }
@@ -247,19 +277,10 @@ fn render_rebuild(report: &RebuildReport) -> String {
             report.removed,
             report.undeleted
         ),
+        format!("RECORDS      {} {verb}, {} accepted as lost", report.records, report.accepted),
         format!("UNRESOLVED   {}", report.unresolved),
     ];
-    let rules = &report.branch_rules;
-    if rules.adopted {
-        lines.push(format!("BRANCH RULES {} {verb}", rules.count));
-    }
-    if !rules.ignoring_labels.is_empty() {
-        lines.push(format!(
-            "LABELS LOST  these branch rules apply whatever the labels: {}; restore the labels, \
-             then repeat `trued branch-rule set`",
-            rules.ignoring_labels.join(", ")
-        ));
-    }
+    lines.extend(render_policy(&report.policy, verb));
     if !report.unscanned.is_empty() {
         lines.push(format!(
             "NOT SCANNED  {}: start the agent, or pass --fileserver NAME=RACK@URL or --gone NAME",
@@ -292,6 +313,26 @@ fn render_rebuild(report: &RebuildReport) -> String {
         lines.push(format!("only the first {MAX_LISTED_CONFLICTS} conflicts are listed"));
     }
     lines.join("\n")
+}
+
+fn render_policy(policy: &PolicyReport, verb: &str) -> Vec<String> {
+    let message = &policy.message;
+    let mut lines = vec![match policy.state {
+        PolicyState::Current => format!("POLICY       {message}"),
+        PolicyState::Restored => format!("POLICY       {verb}: {message}"),
+        PolicyState::Held => format!("POLICY       not in force, so writes are refused: {message}"),
+    }];
+    lines.extend(policy.ignored.iter().map(|copy| format!("IGNORED      {copy}")));
+    if !policy.undescribed.is_empty() {
+        lines.push(format!(
+            "WEIGHT 0     {}: not in the policy; retire each, or set its labels and its weight",
+            policy.undescribed.join(", ")
+        ));
+    }
+    if !policy.lost.is_empty() {
+        lines.push(format!("LOST         unless a dump had them: {}", policy.lost.join(", ")));
+    }
+    lines
 }
 
 #[cfg(test)]

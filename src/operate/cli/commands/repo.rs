@@ -3,6 +3,7 @@
 mod behind;
 mod fork;
 pub(super) mod import;
+mod interrupted;
 mod purge;
 mod push_log;
 mod route;
@@ -133,17 +134,31 @@ pub enum RepoSubcommand {
         #[command(flatten)]
         change: ChangeArgs,
     },
-    /// Make one replica authoritative when trued cannot decide automatically. The others are
-    /// resynced from it.
+    /// Make one replica authoritative when trued cannot decide, or finish an interrupted fork.
     #[command(after_help = examples(&[
         "trued repo adopt team/site --fileserver fs-02 --reason 'pusher confirmed it'",
+        "trued repo adopt 4711 --reason 'its owner wants the fork'",
     ]))]
     Adopt {
-        /// Repository name or ID.
+        /// Repository name or ID. Without --fileserver, the ID of an interrupted fork.
         name: String,
-        /// Fileserver that stores the replica.
+        /// Fileserver that stores the replica. The others are resynced from it.
         #[arg(long, value_name = "NAME")]
-        fileserver: String,
+        fileserver: Option<String>,
+        /// Give the fork this name, if its own is taken.
+        #[arg(long = "name", value_name = "NAME", conflicts_with = "fileserver")]
+        new_name: Option<String>,
+        /// Skip the confirmation prompt.
+        #[arg(long)]
+        yes: bool,
+        #[command(flatten)]
+        change: ChangeArgs,
+    },
+    /// Permanently delete what an interrupted fork or import has left.
+    #[command(after_help = examples(&["trued repo abandon 4711 --reason 'forked again'"]))]
+    Abandon {
+        /// Its ID, from `trued repo list --interrupted`.
+        id: i64,
         /// Skip the confirmation prompt.
         #[arg(long)]
         yes: bool,
@@ -183,6 +198,7 @@ pub enum RepoSubcommand {
 }
 
 #[derive(Debug, Args)]
+#[expect(clippy::struct_excessive_bools, reason = "command-line flags")]
 pub struct ListArgs {
     /// List only repositories that are degraded, read-only or unavailable, as counted by `trued
     /// status`; exit code 3 if there are any.
@@ -199,6 +215,9 @@ pub struct ListArgs {
     #[arg(long, value_name = "NAME")]
     #[arg(conflicts_with_all = ["under_replicated", "behind", "removed"])]
     forks_of: Option<String>,
+    /// List interrupted forks and imports.
+    #[arg(long, conflicts_with_all = ["under_replicated", "behind", "removed", "forks_of"])]
+    interrupted: bool,
     /// Maximum number of rows.
     #[arg(long, default_value_t = 1_000, value_name = "N")]
     #[arg(value_parser = clap::builder::RangedU64ValueParser::<usize>::new().range(1..))]
@@ -214,9 +233,18 @@ pub async fn run(global: &GlobalArgs, args: RepoCommand) -> anyhow::Result<Exit>
         }
         RepoSubcommand::Fork(args) => fork::create(global, args).await,
         RepoSubcommand::List(args) if args.behind => behind::list(global, args.limit).await,
+        RepoSubcommand::List(args) if args.interrupted => {
+            interrupted::list(global, args.limit).await
+        }
         RepoSubcommand::List(args) => list(global, args).await,
         RepoSubcommand::Remove { name, yes, change } => remove(global, &name, yes, change).await,
-        RepoSubcommand::Adopt { name, fileserver, yes, change } => {
+        RepoSubcommand::Abandon { id, yes, change } => {
+            interrupted::abandon(global, id, yes, change).await
+        }
+        RepoSubcommand::Adopt { name, fileserver: None, new_name, change, .. } => {
+            interrupted::adopt(global, &name, new_name, change).await
+        }
+        RepoSubcommand::Adopt { name, fileserver: Some(fileserver), yes, change, .. } => {
             adopt(global, &name, fileserver, yes, change).await
         }
         RepoSubcommand::Undelete { name, new_name, change } => {
@@ -346,10 +374,14 @@ fn replica_table(repository: &RepositoryDetails, now: Timestamp) -> String {
 fn format_backup(backup: &BackupStatus, now: Timestamp) -> String {
     let time =
         |at: Option<Timestamp>| at.map_or_else(|| "never".into(), |at| format_timestamp(at, now));
-    let verification = match &backup.error {
-        Some(error) => format!("trial restore failed: {error}"),
-        None => format!("verified {}", time(backup.verified_at)),
+    let mut verification = match (&backup.error, &backup.verified_point) {
+        (Some(error), _) => format!("trial restore failed: {error}"),
+        (None, Some(point)) => format!("point {point} verified {}", time(backup.verified_at)),
+        (None, None) => "no trial restore yet".to_owned(),
     };
+    if backup.verified_point.is_some() && backup.unverified_points > 0 {
+        let _ = write!(verification, ", {} later not yet", backup.unverified_points);
+    }
     let due = if backup.due { " (next backup due)" } else { "" };
     format!("backed up {}{due}; {verification}\n", time(backup.backed_up_at))
 }

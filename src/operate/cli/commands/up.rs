@@ -45,6 +45,9 @@ pub struct UpArgs {
     /// disk.
     #[arg(long, value_parser = validate_size, value_name = "SIZE")]
     pub capacity: Option<String>,
+    /// Rotate the recovery key, or replace a lost one.
+    #[arg(long)]
+    pub new_recovery_key: bool,
 }
 
 /// Runs the fleet until Ctrl-C or SIGTERM.
@@ -65,6 +68,7 @@ pub async fn run(global: &GlobalArgs, args: UpArgs) -> anyhow::Result<Exit> {
         fileservers: args.fileservers.unwrap_or((2 * zones).max(4)),
         zones,
         respawn: !args.no_respawn,
+        new_recovery_key: args.new_recovery_key,
         log_flags: log_flags(global),
     };
     let on_ready = |summary: LocalFleetSummary<'_>| {

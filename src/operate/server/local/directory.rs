@@ -9,6 +9,7 @@
 //! DIR/policy.toml        likewise
 //! DIR/applied.json       those files as they were last applied
 //! DIR/trued.db           the database, unless another is configured
+//! DIR/recovery.key       the recovery key, unless another file is configured
 //! DIR/keys/NAME.json     credentials of each component
 //! DIR/fileservers/NAME/  storage root of each agent
 //! DIR/objects/           Git LFS objects, unless another store is configured
@@ -59,10 +60,11 @@ const MIN_FREE_SPACE: ByteSize = ByteSize::mib(16);
 /// Entries allowed in a directory without a version file: files from an interrupted start, files
 /// provided in advance (a restored database, mounted disks, goals, configuration) and file system
 /// entries.
-const ALLOWED_ENTRIES: [&str; 16] = [
+const ALLOWED_ENTRIES: [&str; 17] = [
     "lock",
     "version.next",
     "keys",
+    crate::recovery_key::FILE_NAME,
     "ports.json",
     "applied.json",
     "up.json",

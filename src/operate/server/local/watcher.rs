@@ -18,7 +18,8 @@ use tokio::time::Instant;
 use trued_admin::reconciliation::revisions::apply;
 use trued_admin::{Admin, AdminError, ErrorKind, FileWatcher, UnappliedEdit};
 use trued_api_types::{ApplyRequest, ChangeSource};
-use trued_db::reconcile::revisions;
+use trued_db::description;
+use trued_db::reconcile::{recovery_hold, revisions};
 use trued_model::Timestamp;
 use trued_model::humanize::shell_quote;
 use trued_model::operator::{Operator, OperatorRole};
@@ -126,6 +127,10 @@ impl DirectoryWatcher {
             return Ok(());
         }
 
+        // The record of applied files must stay as it is, for the policy that is yet to return.
+        if recovery_hold::awaits_policy(&self.admin.db).await? {
+            return Ok(());
+        }
         let current = self.admin.definitions.refresh().await?;
         let unapplied = match &saved {
             Ok(files) => {
@@ -161,7 +166,15 @@ impl DirectoryWatcher {
         let db = &self.admin.db;
         let recorded = revisions::get(db, applied.revision).await?;
         if recorded.map(|revision| revision.at) != applied.at {
-            *applied = Applied::default();
+            // A recovered policy that is newer than the record contains its edits, and also what
+            // commands have done to those files since.
+            let is_recovered = description::recover::source(db).await?.is_some()
+                && applied.at <= Some(description::lineage(db).await?.through);
+            if is_recovered {
+                applied.revision = latest;
+            } else {
+                *applied = Applied::default();
+            }
         }
         let mut files = applied.files.clone();
         for number in latest.min(applied.revision + 1)..=latest {

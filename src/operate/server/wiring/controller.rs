@@ -71,6 +71,7 @@ impl ProcessContext {
             settings: self.controller_settings(),
             database: self.db.clone(),
             source: self.evaluator.clone(),
+            recovery_keys: self.recovery_keys.clone(),
             definitions: self.definitions.clone(),
             agents,
             previous_agents,
@@ -122,6 +123,7 @@ impl ProcessContext {
             creator: Arc::clone(&creator),
             coordinator: Arc::new(coordinator),
             hidden_refs: self.config.router.hide_refs.clone(),
+            recovery_keys: self.recovery_keys.clone(),
             lfs: self.lfs_store(),
         };
         let simulator =
@@ -130,6 +132,7 @@ impl ProcessContext {
         Ok(Admin {
             db: self.db.clone(),
             source: self.evaluator.clone(),
+            recovery_keys: self.recovery_keys.clone(),
             definitions: self.definitions.clone(),
             grace: GracePeriods {
                 fileserver: self.config.fleet.grace,

@@ -9,10 +9,9 @@ use trued_object_store::Store;
 use trued_runtime::http::Proxies;
 use trued_runtime::shutdown::Shutdown;
 use trued_upstream::OutboundSettings;
-use trued_worker::{GoalRechecker, ProgramRunner, Stores, Worker};
+use trued_worker::{BackupStoreMonitor, GoalRechecker, ProgramRunner, Stores, Worker};
 
 use super::ProcessContext;
-use crate::dependencies::monitor_store;
 use crate::membership::wait_until_trusted;
 use crate::stores;
 
@@ -31,8 +30,10 @@ impl ProcessContext {
         credentials: &Credentials,
     ) -> anyhow::Result<()> {
         let backup_store = stores::backup_store(&self.config)?;
-        monitor_store(backup_store.as_ref(), shutdown);
         let worker = self.worker(shutdown, credentials, backup_store.clone())?;
+        if let Some(monitor) = BackupStoreMonitor::of(&worker) {
+            shutdown.spawn("store", move |stop| monitor.clone().run(stop));
+        }
         self.start_shared_tasks(shutdown);
         self.receive_notifications(shutdown);
         let process = shutdown.clone();
@@ -62,13 +63,14 @@ impl ProcessContext {
             database: self.db.clone(),
             agents: self.agent_client(credentials)?,
             coordinator: Arc::new(self.push_coordinator(shutdown, credentials)?),
+            recovery_keys: self.recovery_keys.clone(),
             definitions: self.definitions.clone(),
             recheck: Arc::new(GoalRechecker::new(
                 self.evaluator.clone().with_session_reuse(),
                 self.definitions.clone(),
             )),
             programs: ProgramRunner::new(self.config.programs.clone()),
-            stores: Stores { backup: backup_store, lfs: self.lfs_store() },
+            stores: Stores { backup: backup_store, lfs: self.lfs_store(), ..Stores::default() },
             notifications: self.notifications.clone(),
             trigger: self.trigger.clone(),
             metrics: self.registry.register(),

@@ -19,11 +19,12 @@ use std::time::Duration;
 
 use trued_model::Timestamp;
 use trued_model::circuit_breaker::{
-    self, BreakerObservation, CircuitBreaker, OFFLINE, PARTITIONED, REBUILT, REBUILT_CAUSE, START,
+    self, BreakerObservation, CircuitBreaker, OFFLINE, PARTITIONED, REBUILT, RECOVERED, START,
 };
 use trued_model::finding::{Finding, PriorityClass};
 use trued_model::fleet::{Fileserver, Health, Intent, ReplicaState};
 use trued_model::id::FileserverId;
+use trued_model::recovery_hold::RecoveryHold;
 use trued_model::step::Step;
 use trued_planner::view::FleetView;
 
@@ -55,6 +56,18 @@ pub struct Reachability {
     pub unreachable: BTreeMap<FileserverId, Timestamp>,
     /// Fileservers that currently report no problem, with the time since which they have done so.
     pub healthy: BTreeMap<FileserverId, Timestamp>,
+}
+
+impl Reachability {
+    fn without(&self, ignored: impl IntoIterator<Item = FileserverId>) -> Self {
+        let mut rest = self.clone();
+        for id in ignored {
+            rest.expected.remove(&id);
+            rest.responded.remove(&id);
+            rest.unreachable.remove(&id);
+        }
+        rest
+    }
 }
 
 /// Returns the breaker that currently blocks all repairs, if any.
@@ -90,13 +103,8 @@ fn without_failed_zone(
         return None;
     }
 
-    let mut rest = reachability.clone();
-    for server in fileservers.iter().filter(|server| server.zone.as_deref() == Some(failed)) {
-        rest.expected.remove(&server.id);
-        rest.responded.remove(&server.id);
-        rest.unreachable.remove(&server.id);
-    }
-    Some(rest)
+    let in_zone = fileservers.iter().filter(|server| server.zone.as_deref() == Some(failed));
+    Some(reachability.without(in_zone.map(|server| server.id)))
 }
 
 /// Whether the startup breaker applies. A new controller waits up to five minutes for responses
@@ -154,8 +162,9 @@ pub struct BreakerInput<'a> {
     /// Time at which the heartbeat results were read, by the local clock.
     pub observed_at: Timestamp,
     pub fileservers: &'a [Fileserver],
-    /// Whether the database was rebuilt and no operator has applied goals since.
-    pub awaits_goals: bool,
+    /// Fileservers that were declared lost. Their silence is no sign of a partition.
+    pub lost: &'a [FileserverId],
+    pub recovery_hold: Option<RecoveryHold>,
     /// Time to wait for a rack or zone that is completely down.
     pub rack_grace_period: Duration,
     /// For each breaker that is waiting to reset and holds findings: the start time of their goal's
@@ -197,8 +206,8 @@ pub fn checks(
 /// Returns the reason for each breaker whose cause is present, by breaker name.
 fn active_causes(input: &BreakerInput<'_>) -> BTreeMap<String, String> {
     let mut causes = outage_causes(input);
-    if input.awaits_goals {
-        causes.insert(REBUILT.to_owned(), REBUILT_CAUSE.to_owned());
+    if let Some(hold) = input.recovery_hold {
+        causes.insert(hold.breaker().to_owned(), hold.cause().to_owned());
     }
     if let Some(cause) = mass_offline_cause(input.fileservers) {
         causes.insert(OFFLINE.to_owned(), cause);
@@ -211,6 +220,7 @@ fn active_causes(input: &BreakerInput<'_>) -> BTreeMap<String, String> {
 
     // Nothing is known before the first heartbeat, which also counts as startup.
     let global = input.reachability.map_or(Some(START), |reachability| {
+        let reachability = &reachability.without(input.lost.iter().copied());
         let name = global_breaker(reachability, input.observed_at)?;
         match without_failed_zone(reachability, input.fileservers) {
             Some(rest) => global_breaker(&rest, input.observed_at),
@@ -231,7 +241,7 @@ fn active_causes(input: &BreakerInput<'_>) -> BTreeMap<String, String> {
 /// Returns how long a breaker stays tripped after its cause has cleared.
 fn reset_delay(name: &str, input: &BreakerInput<'_>, breakers: &[CircuitBreaker]) -> Duration {
     // These conditions cannot recur, so they need no reset delay.
-    if name == START || name == REBUILT {
+    if [START, REBUILT, RECOVERED].contains(&name) {
         return Duration::ZERO;
     }
     let breaker = breakers.iter().find(|breaker| breaker.name == name);
@@ -321,8 +331,11 @@ pub fn blocking_breaker(
         return Some(name.to_owned());
     }
 
-    if is_tripped(REBUILT) && step.is_some_and(|step| depends_on_policy(finding, step)) {
+    if is_tripped(REBUILT) && step.is_some_and(Step::depends_on_policy) {
         return Some(REBUILT.to_owned());
+    }
+    if is_tripped(RECOVERED) && step.is_some_and(Step::may_delete) {
+        return Some(RECOVERED.to_owned());
     }
     if finding.priority_class == PriorityClass::LastReplica {
         return None;
@@ -344,13 +357,6 @@ pub fn blocking_breaker(
     // Prefer a rack's or zone's breaker, which is more specific than the fleet-wide one.
     let breaker = breakers.iter().filter(applies).min_by_key(|breaker| breaker.name == OFFLINE)?;
     replicated_if_hosts_return(finding, view).then(|| breaker.name.clone())
-}
-
-/// Whether goals that a rebuild lost could forbid this repair. Saving a last replica matters more
-/// than where its copy goes.
-fn depends_on_policy(finding: &Finding, step: Step) -> bool {
-    step.may_delete()
-        || (step.creates_replica() && finding.priority_class != PriorityClass::LastReplica)
 }
 
 /// Whether a re-replication breaker covers this fileserver. It still does after the fileserver

@@ -1,12 +1,16 @@
-//! Updates an agent whose status shows other keys, quota overrides or branch rules than expected.
+//! Updates an agent whose status shows other keys, quota overrides or policy than expected.
 
-use tokio::task::JoinSet;
+use std::collections::BTreeMap;
+
+use tokio::task::{AbortHandle, JoinSet};
 use trued_db::Database;
+use trued_model::Timestamp;
 use trued_model::fleet::Fileserver;
-use trued_model::grant::Component;
-use trued_model::wire::AgentStatus;
+use trued_model::grant::{Component, Endpoint};
+use trued_model::id::FileserverId;
+use trued_model::wire::{AgentStatus, description_digest};
 
-use super::branch_rules;
+use super::description::DescriptionDistributor;
 use super::keys::{ExpectedKeys, KeyDistributor};
 use super::quotas::ExpectedQuotas;
 
@@ -16,8 +20,11 @@ pub(crate) struct ExpectedState {
     keys: ExpectedKeys,
     /// `None` if the last refresh failed.
     quotas: Option<ExpectedQuotas>,
-    /// `None` if the last refresh failed.
-    rules_version: Option<i64>,
+    /// The version and digest of the fleet description, or `None` if none may be delivered.
+    description: Option<(Timestamp, String)>,
+    /// The agents that get it with the next delivery.
+    undescribed: BTreeMap<FileserverId, Endpoint>,
+    delivery: Option<AbortHandle>,
 }
 
 impl ExpectedState {
@@ -35,20 +42,39 @@ impl ExpectedState {
         has_changed
     }
 
-    pub(crate) async fn refresh_rules(&mut self, db: &Database) -> trued_db::Result<()> {
-        self.rules_version = Some(trued_db::policy::branch_rules::version(db).await?);
+    /// Starts a delivery to the agents that lack the description, unless one is running. After a
+    /// change, those are all `fileservers`.
+    pub(crate) async fn refresh_description(
+        &mut self,
+        distributor: &DescriptionDistributor,
+        fileservers: &[Fileserver],
+        updates: &mut JoinSet<()>,
+    ) -> trued_db::Result<()> {
+        let describer = distributor.describer();
+        if describer.version().await? != self.description.as_ref().map(|(version, _)| *version) {
+            let current = describer.current().await?;
+            self.description =
+                current.map(|signed| (signed.content.version, description_digest(&signed.text)));
+            self.undescribed = fileservers.iter().map(|row| (row.id, row.endpoint())).collect();
+        }
+        if self.description.is_some()
+            && !self.undescribed.is_empty()
+            && self.delivery.as_ref().is_none_or(AbortHandle::is_finished)
+        {
+            let targets = std::mem::take(&mut self.undescribed).into_values().collect();
+            self.delivery = Some(updates.spawn(distributor.clone().reconcile(targets)));
+        }
         Ok(())
     }
 
     /// Suspends their updates until the next refresh.
-    pub(crate) fn forget_quotas_and_rules(&mut self) {
+    pub(crate) fn forget_quotas(&mut self) {
         self.quotas = None;
-        self.rules_version = None;
     }
 
-    /// Adds a task to `updates` for each difference that `status` shows.
+    /// Starts or schedules an update for each difference that `status` shows.
     pub(crate) fn start_updates(
-        &self,
+        &mut self,
         distributor: &KeyDistributor,
         fileserver: &Fileserver,
         status: &AgentStatus,
@@ -65,11 +91,10 @@ impl ExpectedState {
         {
             updates.spawn(quotas.clone().send(distributor.agents.clone(), fileserver.endpoint()));
         }
-        let reported = status.branch_rules_version;
-        if self.rules_version.is_some_and(|expected| expected != reported) {
-            let db = distributor.database.clone();
-            let agents = distributor.agents.clone();
-            updates.spawn(branch_rules::reconcile(db, agents, fileserver.endpoint(), reported));
+        if let Some((_, expected)) = &self.description
+            && status.description_digest.as_ref() != Some(expected)
+        {
+            self.undescribed.insert(fileserver.id, fileserver.endpoint());
         }
     }
 }

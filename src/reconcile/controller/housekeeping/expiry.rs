@@ -1,12 +1,11 @@
 //! Deletes expired history. One controller at a time deletes small batches with pauses, so that
-//! other writers are not blocked. It also deletes orphaned removal markers and unused bases.
+//! other writers are not blocked. It also deletes unused bases.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 use trued_db::reconcile::history::{self, HistoryTable, RoutineHistory};
-use trued_db::storage::removal_markers;
 use trued_db::storage::repositories::forking;
 use trued_model::Timestamp;
 use trued_model::push::UNDO_RETENTION_DAYS;
@@ -72,12 +71,6 @@ async fn round(
             return false;
         }
     };
-    if lease.ensure_held().await
-        && let Err(error) = removal_markers::delete_orphaned(&shared.database).await
-    {
-        let error = &error as &dyn std::error::Error;
-        tracing::warn!(error, "failed to delete orphaned removal markers");
-    }
     if lease.ensure_held().await
         && let Err(error) = forking::forget_unused_bases(&shared.database).await
     {

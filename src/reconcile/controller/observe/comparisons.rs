@@ -8,6 +8,7 @@ use tokio::time::Instant;
 use trued_db::Database;
 use trued_model::id::FileserverId;
 use trued_rpc::AgentClient;
+use trued_runtime::recovery_key::RecoveryKeys;
 
 use super::assessment::InventoryState;
 use super::inventory::{self, CompareError, InventorySummary};
@@ -31,6 +32,7 @@ pub(super) struct ComparisonHistory {
 pub(super) struct ComparisonScheduler {
     database: Database,
     agents: AgentClient,
+    keys: RecoveryKeys,
     running: JoinSet<FinishedComparison>,
     /// Fileservers waiting for a comparison slot. They are queued because their next heartbeat may
     /// be a whole `heartbeat.interval` away.
@@ -38,8 +40,8 @@ pub(super) struct ComparisonScheduler {
 }
 
 impl ComparisonScheduler {
-    pub(super) fn new(database: Database, agents: AgentClient) -> Self {
-        Self { database, agents, running: JoinSet::new(), waiting: VecDeque::new() }
+    pub(super) fn new(database: Database, agents: AgentClient, keys: RecoveryKeys) -> Self {
+        Self { database, agents, keys, running: JoinSet::new(), waiting: VecDeque::new() }
     }
 
     /// Starts a comparison if the agent has restarted, its inventory has changed, or a quarantine
@@ -76,13 +78,15 @@ impl ComparisonScheduler {
         let since = if is_full { None } else { Some(monitored.row.inventory_generation) };
         let db = self.database.clone();
         let agents = self.agents.clone();
+        let keys = self.keys.clone();
         let target = monitored.row.endpoint();
         let start_id = status.start_id.clone();
         let task = self.running.spawn(async move {
             if list_quarantine {
                 quarantine::sync(&db, &agents, id, &target).await;
             }
-            let result = inventory::compare(&db, &agents, id, &target, &start_id, since).await;
+            let result =
+                inventory::compare(&db, &agents, &keys, id, &target, &start_id, since).await;
             (id, result)
         });
         history.latest = Some(task);

@@ -6,19 +6,21 @@
 //! version reveals the rollback. Replicas that are being created, repaired or imported are skipped,
 //! and the stored generation stays below theirs so that they are compared again.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use trued_db::reconcile::attempts;
 use trued_db::storage::inventory::{self, InventoryDiff};
-use trued_db::storage::repositories;
+use trued_db::storage::{records, repositories};
 use trued_db::topology::fileservers;
 use trued_db::{Database, DatabaseError};
 use trued_model::fleet::ReplicaState;
 use trued_model::grant::Endpoint;
 use trued_model::id::{FileserverId, RepositoryId};
-use trued_model::wire::query::InventoryQuery;
+use trued_model::record::RepositoryRecord;
+use trued_model::wire::query::{ContentsQuery, InventoryQuery};
 use trued_model::wire::{InventoryEntry, calls, scope};
 use trued_rpc::{AgentClient, CallError};
+use trued_runtime::recovery_key::{Opened, Purpose, RecoveryKeys};
 
 /// Replicas read from the database per query.
 const PAGE_SIZE: i64 = 1_000;
@@ -67,6 +69,7 @@ pub(crate) struct InventorySummary {
 pub(crate) async fn compare(
     db: &Database,
     agents: &AgentClient,
+    keys: &RecoveryKeys,
     id: FileserverId,
     endpoint: &Endpoint,
     start_id: &str,
@@ -102,6 +105,7 @@ pub(crate) async fn compare(
         } else {
             MAX_ID
         };
+        Box::pin(compare_records(db, agents, keys, endpoint, &page.entries)).await?;
         if walk.is_full {
             walk.compare_range(after, through, &page.entries).await?;
         } else {
@@ -114,8 +118,47 @@ pub(crate) async fn compare(
     }
 
     walk.summary.generation = generation.unwrap_or(0).min(walk.lowest_skipped.saturating_sub(1));
-    fileservers::record_inventory_comparison(db, id, start_id, walk.summary.generation).await?;
+    fileservers::record_inventory_comparison(db, id, start_id, since, walk.summary.generation)
+        .await?;
     Ok(walk.summary)
+}
+
+/// Makes the repositories read-only whose stored record is newer than the database's.
+///
+/// A version is committed before it is delivered, and the database is read after the agent, so a
+/// concurrent change is never ahead. Only a signed record counts, so no agent can invent one.
+async fn compare_records(
+    db: &Database,
+    agents: &AgentClient,
+    keys: &RecoveryKeys,
+    endpoint: &Endpoint,
+    entries: &[InventoryEntry],
+) -> Result<(), CompareError> {
+    let reported: BTreeMap<_, _> = entries
+        .iter()
+        .filter(|entry| entry.present && entry.record_version > 0)
+        .map(|entry| (entry.repository, entry.record_version))
+        .collect();
+    if reported.is_empty() {
+        return Ok(());
+    }
+    let ids: Vec<_> = reported.keys().copied().collect();
+    let mut behind = records::versions(db, &ids).await?;
+    behind.retain(|(id, known)| reported.get(id) > Some(known));
+
+    for (id, _) in behind {
+        let query = ContentsQuery { after: RepositoryId(id.0 - 1), limit: 1 };
+        let mut page =
+            agents.call(calls::ListContents, endpoint, scope::Fileserver, &query).await?;
+        let text = page.replicas.pop().and_then(|replica| replica.record).unwrap_or_default();
+        let identity = RepositoryRecord::signed_identity(agents.fleet(), id);
+        if let Ok(Opened::Authentic { content: RepositoryRecord { version, .. }, .. }) =
+            keys.open(Purpose::RepositoryRecord, &identity, text.as_bytes())
+        {
+            records::mark_unrecorded(db, id, version).await?;
+        }
+    }
+    Ok(())
 }
 
 /// State of one inventory comparison, carried from page to page.
@@ -328,6 +371,7 @@ mod tests {
             changed,
             bytes: ByteSize::ZERO,
             version: 0,
+            record_version: 0,
         }
     }
 

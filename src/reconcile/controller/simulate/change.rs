@@ -18,6 +18,7 @@ use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::simulation::{
     NewFileserver, Scenario, SimulationError, SimulationReport, resolve_places,
 };
+use trued_model::step::Step;
 use trued_planner::Repair;
 use trued_revisions::{Definitions, count_lowered};
 
@@ -164,7 +165,10 @@ impl Change {
         goal.is_enforced_placement_rule()
             || definitions.repair_of(goal).is_some_and(|repair| {
                 let is_counted = repair.step.may_delete() || repair.step.only_reports();
-                repair.step.changes_placement() || (is_counted && self.is_changed(&goal.name))
+                // The database does not show whether a restore can succeed.
+                let is_predictable = repair.step != Step::Restore;
+                (repair.step.changes_placement() && is_predictable)
+                    || (is_counted && self.is_changed(&goal.name))
             })
     }
 

@@ -65,6 +65,7 @@ async fn perform(db: &Database, batch: &Batch, attempt: &Attempt) -> trued_db::R
         }
         Step::Replicate | Step::Move => on_replica()?.copy(plan.vacated(&attempt.subject)).await,
         Step::MoveRemoved => on_replica()?.move_removed().await,
+        Step::Restore => Err(refusal("only the disks and the backup store show what is left")),
         Step::Resync => on_replica()?.resync().await,
         Step::Resume => on_replica()?.resume().await,
         Step::Remove => on_replica()?.remove().await,

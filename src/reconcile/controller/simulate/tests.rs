@@ -3,17 +3,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use trued_db::policy::fleet_settings;
 use trued_db::reconcile::circuit_breakers;
 use trued_db::reconcile::programs;
+use trued_db::reconcile::recovery_hold;
 use trued_db::scratch::ScratchDatabase;
 use trued_db::simulation::{SimulationDatabase, Snapshot};
 use trued_db::storage::repositories;
 use trued_db::topology::fileservers;
 use trued_goals::session::GoalEvaluator;
-use trued_model::circuit_breaker::{BreakerObservation, REBUILT, REBUILT_CAUSE};
+use trued_model::circuit_breaker::{BreakerObservation, REBUILT};
 use trued_model::event::{FleetEventKind, GoalFilter};
 use trued_model::goal::Severity;
+use trued_model::recovery_hold::RecoveryHold;
 use trued_model::revision::DefinitionFiles;
 use trued_model::simulation::{Scenario, SimulationError, SimulationReport};
 use trued_revisions::Definitions;
@@ -278,9 +279,9 @@ async fn only_a_plan_with_an_apply_lifts_the_hold_after_a_rebuild() {
     let fleet = fleet(4, 0).await;
     let db = fleet.fixture.db();
     fleet.fixture.repository("incomplete", 3, 2).await;
-    fleet.fixture.execute("UPDATE fleet_settings SET rebuilt_at = 1").await;
+    fleet.fixture.execute("UPDATE fleet_settings SET recovery_hold = 'policy'").await;
     let tripped = BreakerObservation {
-        cause: Some(REBUILT_CAUSE.to_owned()),
+        cause: Some(RecoveryHold::Policy.cause().to_owned()),
         at: db.now().await.unwrap(),
         reset_count: 1,
         reset_delay: Duration::ZERO,
@@ -293,7 +294,7 @@ async fn only_a_plan_with_an_apply_lifts_the_hold_after_a_rebuild() {
     let applied = fleet.plan(&[]).await;
     assert_eq!((counts(&applied), applied.pending_anyway), ([1, 0, 0], 0), "{applied:#?}");
     assert!(applied.blocked.is_empty(), "{applied:#?}");
-    assert!(fleet_settings::awaits_goals(db).await.unwrap(), "the live database stays on hold");
+    assert!(recovery_hold::awaits_policy(db).await.unwrap(), "the live database stays on hold");
 }
 
 #[tokio::test]

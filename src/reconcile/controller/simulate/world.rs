@@ -26,6 +26,7 @@ use trued_notify::{AttemptNotifier, ReconcileTrigger};
 use trued_planner::RepairSet;
 use trued_revisions::{ActiveDefinitions, Definitions};
 use trued_runtime::clock::DatabaseClock;
+use trued_runtime::recovery_key::RecoveryKeys;
 
 use super::ledger::{Action, Effect, Kind, Ledger};
 use super::sample::{Weights, scale};
@@ -164,6 +165,7 @@ impl World {
             source: GoalEvaluator::new(db.url())
                 .map_err(|error| DatabaseError::Rejected(error.message))?
                 .with_session_reuse(),
+            recovery_keys: RecoveryKeys::default(),
             definitions: active,
             fleet_id: ACTOR.to_owned(),
             notifier: AttemptNotifier::in_process(),

@@ -154,6 +154,7 @@ on_each_engine! {
             predictions.push((rule, misplaced));
         }
 
+        fixture.execute("DELETE FROM due_records").await;
         fixture.execute(r"
             UPDATE replicas
                SET fileserver_id = 4

@@ -9,13 +9,14 @@ use crate::token::TokenKind;
 
 /// Enumerated columns of the published tables and their values. A test checks them against the
 /// migrations.
-const ENUM_COLUMNS: [(&str, &str, &[&str]); 14] = [
+const ENUM_COLUMNS: [(&str, &str, &[&str]); 15] = [
     ("attempt_history", "outcome", &["succeeded", "failed", "cancelled", "lost", "stale"]),
     ("attempts", "state", &["queued", "running"]),
     ("fileservers", "disk_state", &["ok", "nearly-full", "full", "failing"]),
     ("fileservers", "health", &["online", "suspect", "offline"]),
     ("fileservers", "intent", &["serve", "quiesce", "evacuate", "retire"]),
     ("findings", "state", &["waiting", "ready", "running", "held", "stuck"]),
+    ("fleet_settings", "recovery_hold", &["policy", "restore", "review"]),
     ("goal_states", "state", &["met", "unmet", "unknown", "off"]),
     ("imports", "object_format", &["sha1", "sha256"]),
     ("inventory_drift", "found", &["missing", "changed", "untracked"]),

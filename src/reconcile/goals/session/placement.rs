@@ -11,6 +11,7 @@ use std::time::Duration;
 use trued_model::Timestamp;
 use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::placement::NewRepository;
+use trued_model::recovery_hold::Location;
 
 use super::statement::{Snapshot, Statement, id_list, parse_id_list};
 use super::{
@@ -39,7 +40,7 @@ const RELATIONAL_CREATION_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) enum RuleScope<'a> {
     Existing(&'a [RepositoryId]),
     Assuming(&'a [RepositoryId], Assumption<'a>),
-    New(&'a NewRepository),
+    New(&'a NewRepository, Option<&'a Location>),
     Trial(Trial<'a>),
 }
 
@@ -76,7 +77,20 @@ impl GoalEvaluator {
         rule: &Goal,
         repository: &NewRepository,
     ) -> Result<BTreeSet<FileserverId>, GoalError> {
-        let mut forbidden = self.evaluate_rule(rule, RuleScope::New(repository)).await?;
+        let mut forbidden = self.evaluate_rule(rule, RuleScope::New(repository, None)).await?;
+        Ok(forbidden.remove(&new_repository::ID).unwrap_or_default())
+    }
+
+    /// Like [`Self::forbidden_for_new_repository`], as if every fileserver took the labels and the
+    /// zone that it lacks from `location`.
+    pub async fn forbidden_in_location(
+        &self,
+        rule: &Goal,
+        repository: &NewRepository,
+        location: &Location,
+    ) -> Result<BTreeSet<FileserverId>, GoalError> {
+        let scope = RuleScope::New(repository, Some(location));
+        let mut forbidden = self.evaluate_rule(rule, scope).await?;
         Ok(forbidden.remove(&new_repository::ID).unwrap_or_default())
     }
 
@@ -96,7 +110,7 @@ impl GoalEvaluator {
     ) -> Result<ForbiddenPlacements, GoalError> {
         let database = &self.database;
         let timeout = rule.timeout.min(match scope {
-            RuleScope::New(_) if rule.is_relational() => RELATIONAL_CREATION_TIMEOUT,
+            RuleScope::New(..) if rule.is_relational() => RELATIONAL_CREATION_TIMEOUT,
             _ => RECHECK_TIMEOUT,
         });
         let backend = postgres::BackendHandle::default();
@@ -127,8 +141,8 @@ pub(super) async fn forbidden_in_scope<S: Snapshot>(
             let statement = |filter: &str| assumption.statement(rule, filter, now, S::ENGINE);
             read_in_chunks(snapshot, rule, repositories, statement).await
         }
-        RuleScope::New(repository) => {
-            let ids = new_repository::forbidden(snapshot, rule, repository, now).await?;
+        RuleScope::New(repository, location) => {
+            let ids = new_repository::forbidden(snapshot, rule, repository, location, now).await?;
             Ok(BTreeMap::from([(new_repository::ID, ids)]))
         }
         RuleScope::Trial(trial) => trial.rows(snapshot, rule, now).await,

@@ -53,6 +53,19 @@ fn resyncs_from_least_loaded_healthy_replica() {
 }
 
 #[test]
+fn unrecorded_repository_is_only_mended_in_place() {
+    let mut view = repository(1, &[1, 2, 3]);
+    view.repository.record_version = 0;
+    mark_stale(&mut view, 1);
+    let fleet = fleet_with(4, 4, view);
+    let planned = |step| plan(&replica_finding(1, step, 1, 1), &repair(step), &fleet, 1);
+    assert!(planned(Step::Resync).is_ok());
+    for step in [Step::Replicate, Step::Move, Step::Remove, Step::Purge, Step::BackUp] {
+        assert_eq!(planned(step), Err(Deferral::Unrecorded));
+    }
+}
+
+#[test]
 fn resync_waits_while_the_disk_is_full() {
     let mut view = repository(1, &[1, 2, 3]);
     mark_stale(&mut view, 1);
@@ -88,29 +101,22 @@ fn in_sync_flag_without_checksum_is_not_a_source() {
     view.replicas[1].checksum = None;
     let fleet = fleet_with(3, 3, view);
     let finding = replica_finding(1, Step::Resync, 1, 1);
-    let Err(Deferral::Stuck { reason }) = plan(&finding, &repair(Step::Resync), &fleet, 1) else {
-        panic!("expected a stuck finding");
-    };
-    assert!(reason.starts_with("unrecoverable:"), "{reason}");
+    assert_eq!(plan(&finding, &repair(Step::Resync), &fleet, 1), Err(Deferral::NoSource));
 }
 
 #[test]
-fn salvage_requires_no_healthy_replica_and_is_limited() {
-    let planned = |corrupt: usize, attempts| {
-        let mut view = repository(1, &[1, 2, 3]);
-        for replica in &mut view.replicas[..corrupt] {
-            replica.in_sync = false;
-            replica.checksum = None;
-        }
-        let mut fleet = fleet_with(3, 3, view);
-        fileserver_mut(&mut fleet, 3).health = Health::Offline;
-        let mut finding = replica_finding(1, Step::Resync, 1, 1);
-        finding.tries = attempts;
-        plan(&finding, &repair(Step::Resync), &fleet, 1).map(|plan| plan.source_id)
+fn restore_tries_each_reachable_replica_and_otherwise_places_a_new_one() {
+    let mut fleet = fleet_with(4, 4, repository(1, &[1, 2, 3]));
+    let destination = |fleet: &FleetView, tries| {
+        let mut finding = finding(1, Step::Restore, Subject::Repository(RepositoryId(1)));
+        finding.tries = tries;
+        plan(&finding, &repair(Step::Restore), fleet, 1).unwrap().destination_id.unwrap().0
     };
-    assert_eq!(planned(2, 0), Err(Deferral::NoSource));
-    assert_eq!(planned(3, 0), Ok(None));
-    assert!(matches!(planned(3, super::MAX_SALVAGE_ATTEMPTS), Err(Deferral::Stuck { .. })));
+    fileserver_mut(&mut fleet, 1).health = Health::Offline;
+    assert_eq!([0, 1, 2].map(|tries| destination(&fleet, tries)), [2, 3, 2]);
+    fileserver_mut(&mut fleet, 2).disk_state = DiskState::Full;
+    fileserver_mut(&mut fleet, 3).empty_since = Some(Timestamp::from_millis(1));
+    assert_eq!(destination(&fleet, 0), 4);
 }
 
 #[test]

@@ -107,6 +107,7 @@ const fn recheck_delay(deferral: &Deferral) -> Option<Duration> {
         Deferral::FileserverDown { .. }
         | Deferral::QuorumAtRisk
         | Deferral::LastInZone
+        | Deferral::Unrecorded
         | Deferral::AllowedReplicasNeeded { .. }
         | Deferral::ReplicaNeeded { .. } => Some(Duration::from_secs(10)),
         Deferral::NoSource

@@ -2,15 +2,18 @@
 
 mod source;
 
-use super::backup::{GARBAGE_AGE, current_chain, live_repository, open, wait_for_store};
+use super::backup::{
+    GARBAGE_AGE, current_chain, live_repository, newest_point, open, wait_for_store, write_record,
+};
 use super::lfs::RepositoryLfs;
 use super::{StepContext, StepResult};
 use crate::Worker;
 use crate::outcome::StepOutcome;
 use std::collections::BTreeSet;
 use trued_backup::{
-    BackupError, ListedPoint, Manifest, NewPoint, RepositoryBackup, RepositoryInfo,
+    BackupError, ListedPoint, Manifest, NewPoint, RepositoryBackup, RepositoryInfo, if_usable,
 };
+use trued_db::access::recovery_key;
 use trued_db::storage::backups::{self, Chain, PendingBackup, WrittenPoint};
 use trued_db::topology::labels::{self, LabelOwner};
 use trued_model::attempt::Attempt;
@@ -31,17 +34,27 @@ pub(super) async fn run(step: StepContext<'_>) -> StepResult {
     let db = &worker.database;
     let backup = open(step, "backing up").await?;
     wait_for_store(worker)?;
+    let chains = backups::chains(db, backup.id).await?;
+    if chains.iter().any(Chain::awaits_refill) {
+        backups::request(db, backup.id, backups::BackupKind::Incremental).await?;
+    }
     let Some(mut pending) = backups::pending(db, backup.id).await? else {
         return Err(StepOutcome::Stale("the backup is up to date".into()));
     };
 
-    let chains = backups::chains(db, backup.id).await?;
+    let signing_key = worker.recovery_keys.signing_key().map_err(BackupError::from)?;
+    write_record(worker, &backup).await?;
     let points = backup.points().await?;
+    let is_stored = |chain: &Chain| points.iter().any(|point| point.id.chain == chain.chain);
+    if pending.is_record_only && current_chain(&chains).is_some_and(is_stored) {
+        backups::finish_record(db, attempt, pending).await?;
+        return Ok(StepOutcome::succeeded("record stored"));
+    }
     let untracked = untracked_chains(&points, &chains);
     let mut lfs = RepositoryLfs::load(worker, backup.id, control).await?;
     let Some(repository) = live_repository(worker, backup.id).await? else {
         // No other step runs for a removed repository.
-        lfs.apply_purges(&backup.lfs(), &backup.lfs().list().await?).await?;
+        backup.purge_lfs(lfs.oids(LfsState::is_purged)).await?;
         if points.is_empty() && chains.is_empty() {
             // No chain will expire, so delete the LFS objects of an interrupted first backup now.
             backup.delete_remains().await?;
@@ -56,7 +69,7 @@ pub(super) async fn run(step: StepContext<'_>) -> StepResult {
     if points.iter().any(|point| !point.complete) {
         backup.collect_garbage(pending.read_at - GARBAGE_AGE).await?;
     }
-    lfs.compare(&backup.lfs()).await?;
+    lfs.compare_backup(&backup).await?;
     // The Git data is backed up even while the LFS store is unavailable.
     let live = lfs.compare_live().await.map(|(directory, _)| directory);
 
@@ -83,7 +96,9 @@ pub(super) async fn run(step: StepContext<'_>) -> StepResult {
         version: manifest.id.version,
     };
     let copy_error = explain_missing_lfs(&mut lfs, live, &manifest).await.err();
-    pending.stays_due = copy_error.is_some();
+    // A rotation makes only the backups due that were recorded before it.
+    let was_rotated = recovery_key::current(db).await?.is_some_and(|key| key != signing_key);
+    pending.stays_due = copy_error.is_some() || was_rotated;
     backups::finish(db, attempt, pending, Some(point), &untracked).await?;
     if let Some(outcome) = copy_error {
         return Err(outcome);
@@ -142,9 +157,10 @@ enum WriteError {
 
 impl From<BackupError> for WriteError {
     fn from(error: BackupError) -> Self {
-        match error {
-            BackupError::Corrupt { .. } => Self::CorruptChain(error.to_string()),
-            other => Self::Other(other.into()),
+        if error.is_unusable() {
+            Self::CorruptChain(error.to_string())
+        } else {
+            Self::Other(error.into())
         }
     }
 }
@@ -158,10 +174,20 @@ async fn find_parent(
     points: &[ListedPoint],
 ) -> Result<Option<Manifest>, BackupError> {
     let current = current_chain(chains).filter(|chain| chain.base_changes >= pending.full_from);
-    let newest = points.iter().rfind(|point| point.complete);
-    let newest = newest.filter(|point| current.is_some_and(|chain| chain.chain == point.id.chain));
+    let Some(current) = current else { return Ok(None) };
+    let newest = points.iter().rfind(|point| point.complete).map(|point| point.id);
+    let newest = newest_point(current, points).filter(|point| Some(*point) == newest);
     let Some(newest) = newest else { return Ok(None) };
-    let parent = backup.manifest(newest.id).await?;
+    // After the loss of a key, every chain is unusable. That is not a failure of this attempt.
+    if current.predates_store && if_usable(backup.ancestry(newest).await)?.is_none() {
+        return Ok(None);
+    }
+    // New points must outlast the deletion of an earlier key.
+    let base = points.iter().find(|point| point.complete && point.id.chain == current.chain);
+    if !backup.is_signed_with_current_key(base.map_or(newest, |base| base.id)).await? {
+        return Ok(None);
+    }
+    let parent = backup.manifest(newest).await?;
     let is_at_limit = parent.depth + 1 >= MAX_POINTS
         || parent.increment_bytes > parent.base_bytes.max(MIN_INCREMENT_BYTES);
     Ok((!is_at_limit).then_some(parent))

@@ -5,11 +5,12 @@
 use super::StepContext;
 use super::progress::progress_reporter;
 use crate::Worker;
+use crate::backup_store::{BackupStoreMonitor, IdentityError};
 use crate::outcome::StepOutcome;
 use std::time::Duration;
-use trued_backup::{BackupError, RepositoryBackup};
+use trued_backup::{BackupError, ListedPoint, PointId, RepositoryBackup};
 use trued_db::storage::backups::{self, Chain};
-use trued_db::storage::repositories;
+use trued_db::storage::{records, repositories};
 use trued_model::fleet::Repository;
 use trued_model::id::RepositoryId;
 use trued_object_store::Store;
@@ -25,7 +26,11 @@ pub(super) fn wait_for_store(worker: &Worker) -> Result<(), StepOutcome> {
     let Some(problem) = worker.stores.backup.as_ref().and_then(Store::problem) else {
         return Ok(());
     };
-    Err(StepOutcome::Unavailable(format!("the backup store is unavailable: {problem}")))
+    Err(unavailable(&problem))
+}
+
+fn unavailable(problem: &str) -> StepOutcome {
+    StepOutcome::Unavailable(format!("the backup store is unavailable: {problem}"))
 }
 
 impl From<BackupError> for StepOutcome {
@@ -34,7 +39,8 @@ impl From<BackupError> for StepOutcome {
     }
 }
 
-/// Opens the backup of the attempt's repository, reporting its progress as `phase`.
+/// Opens the backup of the attempt's repository, reporting its progress as `phase`. Waits for the
+/// fleet's recovery key, so an object that cannot be authenticated is not the fault of this worker.
 pub(super) async fn open(
     step: StepContext<'_>,
     phase: &'static str,
@@ -51,12 +57,32 @@ pub(super) async fn open_if_enabled(
     phase: &'static str,
 ) -> Result<Option<RepositoryBackup>, StepOutcome> {
     let Some(url) = backups::store_url(&worker.database).await? else { return Ok(None) };
-    let store = worker.stores.backup.clone().filter(|store| store.url().to_string() == url);
-    let store = store.ok_or_else(|| {
+    let monitor = BackupStoreMonitor::of(worker).ok_or_else(|| {
         StepOutcome::failed(format!("set backup.url to {url} on worker {}", worker.name))
     })?;
-    let backup = RepositoryBackup::new(store, worker.agents.fleet(), id);
+    match Box::pin(monitor.identify()).await {
+        Ok(_) => {}
+        Err(IdentityError::Database(error)) => return Err(error.into()),
+        Err(IdentityError::Backup(BackupError::Store(error))) => {
+            wait_for_store(worker)?;
+            return Err(error.into());
+        }
+        Err(problem) => return Err(unavailable(&problem.to_string())),
+    }
+    let keys = worker.recovery_keys.clone();
+    let backup = RepositoryBackup::new(monitor.store, keys, worker.agents.fleet(), id);
     Ok(Some(backup.with_progress(progress_reporter(control, phase))))
+}
+
+/// Brings the repository's record in the store up to date, if the database has one.
+pub(super) async fn write_record(
+    worker: &Worker,
+    backup: &RepositoryBackup,
+) -> Result<(), StepOutcome> {
+    for record in records::load(&worker.database, &[backup.id]).await? {
+        Box::pin(backup.write_record(&record)).await?;
+    }
+    Ok(())
 }
 
 pub(super) async fn live_repository(
@@ -69,4 +95,12 @@ pub(super) async fn live_repository(
 
 pub(super) fn current_chain(chains: &[Chain]) -> Option<&Chain> {
     chains.iter().find(|chain| chain.superseded_at.is_none())
+}
+
+/// Returns the newest point of `chain`, or `None` if the store has lost any of its points.
+pub(super) fn newest_point(chain: &Chain, points: &[ListedPoint]) -> Option<PointId> {
+    let stored: Vec<_> =
+        points.iter().filter(|point| point.complete && point.id.chain == chain.chain).collect();
+    let is_whole = i64::try_from(stored.len()).is_ok_and(|count| count >= chain.points);
+    stored.last().filter(|_| is_whole).map(|point| point.id)
 }

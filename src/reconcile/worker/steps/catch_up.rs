@@ -9,7 +9,8 @@ use crate::outcome::StepOutcome;
 use crate::snapshot::RepositorySnapshot;
 use std::time::Duration;
 use tokio::time::Instant;
-use trued_model::wire::{CopyResponse, calls};
+use trued_db::storage::prunes;
+use trued_model::wire::{CopyResponse, ResyncRequest, calls};
 
 /// Maximum number of passes before the barrier is raised.
 const MAX_PASSES: usize = 8;
@@ -17,10 +18,12 @@ const MAX_PASSES: usize = 8;
 const SHORT_PASS: Duration = Duration::from_secs(1);
 
 /// Brings the destination from the state in `copied` to the current version and updates `copied`.
+/// `since` is the version before the last transfer, and advances with each pass.
 /// `round` counts the caller's tries from 1. Returns the snapshot to compare the destination with.
 pub(super) async fn catch_up(
     ctx: &ReplicaContext<'_>,
     copied: &mut CopyResponse,
+    since: &mut i64,
     round: u32,
 ) -> Result<RepositorySnapshot, StepOutcome> {
     let mut snapshot = ctx.current_snapshot().await?;
@@ -28,11 +31,11 @@ pub(super) async fn catch_up(
     if round == 1 {
         let mut previous = Duration::MAX;
         for _ in 0..MAX_PASSES {
-            if !needs_pass(ctx, &snapshot, copied) {
+            if !needs_pass(ctx, &snapshot, copied, *since) {
                 return Ok(snapshot);
             }
             let started = Instant::now();
-            run_pass(ctx, &snapshot, copied).await?;
+            run_pass(ctx, &snapshot, copied, since).await?;
             let elapsed = started.elapsed();
             // A pass must be at least a quarter shorter than the last to justify another.
             let is_converging = elapsed <= previous / 4 * 3;
@@ -45,8 +48,8 @@ pub(super) async fn catch_up(
         ctx.pause_pushes(round).await?;
         snapshot = ctx.current_snapshot().await?;
     }
-    if needs_pass(ctx, &snapshot, copied) {
-        run_pass(ctx, &snapshot, copied).await?;
+    if needs_pass(ctx, &snapshot, copied, *since) {
+        run_pass(ctx, &snapshot, copied, since).await?;
     }
     Ok(snapshot)
 }
@@ -58,8 +61,11 @@ fn needs_pass(
     ctx: &ReplicaContext<'_>,
     snapshot: &RepositorySnapshot,
     copied: &CopyResponse,
+    since: i64,
 ) -> bool {
-    Some(copied.checksum) != snapshot.repository.checksum
+    // Two pushes can create and delete a branch, whose objects an undo needs.
+    let may_lack_objects = snapshot.repository.version > since + 1;
+    (Some(copied.checksum) != snapshot.repository.checksum || may_lack_objects)
         && snapshot.replica(ctx.destination_id()).is_some_and(|replica| !replica.in_sync)
         && ctx.validate_plan(snapshot).is_ok_and(|endpoints| endpoints.source.is_some())
 }
@@ -69,8 +75,10 @@ async fn run_pass(
     ctx: &ReplicaContext<'_>,
     snapshot: &RepositorySnapshot,
     copied: &mut CopyResponse,
+    since: &mut i64,
 ) -> Result<(), StepOutcome> {
-    let request = build_request(ctx, snapshot, ResyncMode::Incremental);
+    let keep = prunes::replaced_tips(&ctx.worker.database, ctx.repository, *since).await?;
+    let request = ResyncRequest { keep, ..build_request(ctx, snapshot, ResyncMode::Incremental) };
     let destination = &ctx.endpoints.destination;
     let source = ctx.source()?;
     let response = ctx
@@ -78,6 +86,7 @@ async fn run_pass(
         .run(calls::Resync, destination, ctx.transfer_from(source), &request, ctx.control)
         .await;
     let response = response.map_err(|error| ctx.transfer_error(error))?;
+    *since = snapshot.repository.version;
     copied.checksum = response.checksum;
     copied.bytes = response.bytes;
     copied.pack_stats = response.pack_stats;

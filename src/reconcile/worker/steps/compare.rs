@@ -29,13 +29,14 @@ const SIBLING_TIMEOUT: Duration = Duration::from_secs(2);
 type ReplicaChecksum = (FileserverId, Result<ChecksumResponse, CallError>);
 
 /// Compares and records all checksums. Returns whether the destination was recorded with the
-/// authoritative checksum.
+/// authoritative checksum. `since` is the repository's version before the transfer.
 pub(super) async fn compare_all(
     ctx: &ReplicaContext<'_>,
     copied: &mut CopyResponse,
+    mut since: i64,
 ) -> Result<bool, StepOutcome> {
     for round in 1..=ctx.worker.settings.max_rounds {
-        let snapshot = catch_up(ctx, copied, round).await?;
+        let snapshot = catch_up(ctx, copied, &mut since, round).await?;
         let responses = request_checksums(ctx, &snapshot).await;
         let measurements = build_measurements(ctx, &snapshot, responses, copied).await?;
         let version = snapshot.repository.version;

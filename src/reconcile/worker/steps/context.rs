@@ -15,7 +15,7 @@ use trued_model::grant::Endpoint;
 use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::step::Step;
 use trued_model::wire::query::ContentsQuery;
-use trued_model::wire::{ChecksumRequest, ChecksumResponse, calls, scope};
+use trued_model::wire::{ChecksumRequest, ChecksumResponse, ReplicaIdentity, calls, scope};
 use trued_revisions::Definitions;
 use trued_rpc::{AgentClient, CallControl, CallError};
 
@@ -246,7 +246,19 @@ impl ReplicaContext<'_> {
     /// IDs can be reused after a database rollback, so the replica may belong to another
     /// repository.
     pub(super) async fn stored_repository_name(&self) -> Result<Option<String>, StepOutcome> {
-        let endpoint = &self.endpoints.destination;
+        let id = self.repository;
+        let stored = self.stored_identity(&self.endpoints.destination).await?;
+        let Some(identity) = stored else { return Ok(None) };
+        let is_former_name =
+            repositories::had_name(&self.worker.database, id, &identity.name).await?;
+        Ok(if is_former_name { None } else { Some(identity.name) })
+    }
+
+    /// Returns the identity that an agent has stored next to its replica, even a corrupt one.
+    pub(super) async fn stored_identity(
+        &self,
+        endpoint: &Endpoint,
+    ) -> Result<Option<ReplicaIdentity>, StepOutcome> {
         let id = self.repository;
         // The listing starts after the given ID, so this replica comes first if it exists.
         let query = ContentsQuery { after: RepositoryId(id.0 - 1), limit: 1 };
@@ -255,10 +267,7 @@ impl ReplicaContext<'_> {
         let page = page.map_err(|error| StepOutcome::from_rpc_error(error, None))?;
 
         let entry = page.replicas.into_iter().find(|entry| entry.repository == id);
-        let Some(identity) = entry.and_then(|entry| entry.identity) else { return Ok(None) };
-        let is_former_name =
-            repositories::had_name(&self.worker.database, id, &identity.name).await?;
-        Ok(if is_former_name { None } else { Some(identity.name) })
+        Ok(entry.and_then(|entry| entry.identity))
     }
 
     /// Confirms with the source agent that its replica still has the authoritative checksum, and

@@ -1,9 +1,9 @@
 //! The expire-backups step: deletes the oldest chain that the database allows to expire.
 
-use super::backup::{GARBAGE_AGE, current_chain, live_repository, open};
+use super::backup::{GARBAGE_AGE, current_chain, live_repository, newest_point, open};
 use super::{StepContext, StepResult};
 use crate::outcome::StepOutcome;
-use trued_backup::{BackupError, RepositoryBackup};
+use trued_backup::{BackupError, RepositoryBackup, if_usable};
 use trued_db::storage::backups::{self, Chain};
 use trued_model::units::format_rounded_size;
 
@@ -38,13 +38,8 @@ pub(super) async fn run(step: StepContext<'_>) -> StepResult {
 /// Returns whether the store still has the manifests of the current chain. Its trial restore may
 /// have been weeks ago.
 async fn has_replacement(backup: &RepositoryBackup, chains: &[Chain]) -> Result<bool, BackupError> {
-    let current = current_chain(chains).map(|chain| chain.chain);
     let points = backup.points().await?;
-    let newest = points.iter().rfind(|point| point.complete && Some(point.id.chain) == current);
+    let newest = current_chain(chains).and_then(|chain| newest_point(chain, &points));
     let Some(newest) = newest else { return Ok(false) };
-    match backup.ancestry(newest.id).await {
-        Ok(_) => Ok(true),
-        Err(BackupError::Corrupt { .. }) => Ok(false),
-        Err(error) => Err(error),
-    }
+    Ok(if_usable(backup.ancestry(newest).await)?.is_some())
 }

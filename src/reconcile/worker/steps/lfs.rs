@@ -9,6 +9,7 @@ use crate::outcome::StepOutcome;
 use futures::{StreamExt as _, TryStreamExt as _};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use trued_backup::RepositoryBackup;
 use trued_db::Database;
 use trued_db::storage::lfs::{self, LfsRecord};
 use trued_model::id::RepositoryId;
@@ -73,17 +74,26 @@ impl<'a> RepositoryLfs<'a> {
         selected.map(|(oid, _)| *oid).collect()
     }
 
-    /// Records the objects and purges that only `directory` knows, and applies the recorded purges
-    /// to it. Returns its previous content.
-    pub(super) async fn compare(
+    /// Applies the recorded purges to the backup, and records the objects and purges that only the
+    /// backup knows. Returns its content.
+    pub(super) async fn compare_backup(
         &mut self,
-        directory: &LfsDirectory,
+        backup: &RepositoryBackup,
     ) -> Result<LfsListing, StepOutcome> {
-        let listing = directory.list().await?;
+        let purged = backup.purge_lfs(self.oids(LfsState::is_purged)).await?;
+        let listing = backup.lfs().list().await?;
+        self.record_unknown(&listing, &purged).await?;
+        Ok(listing)
+    }
+
+    async fn record_unknown(
+        &mut self,
+        listing: &LfsListing,
+        purged: &BTreeSet<LfsOid>,
+    ) -> Result<(), StepOutcome> {
         let known_purges = self.oids(LfsState::is_purged);
-        let purges: Vec<_> =
-            listing.purged.difference(&known_purges).map(LfsOid::to_string).collect();
-        for oids in purges.chunks(ROWS_PER_TRANSACTION) {
+        let new_purges: Vec<_> = purged.difference(&known_purges).map(LfsOid::to_string).collect();
+        for oids in new_purges.chunks(ROWS_PER_TRANSACTION) {
             lfs::purge(self.db(), self.id, oids).await?;
         }
 
@@ -98,32 +108,27 @@ impl<'a> RepositoryLfs<'a> {
             (self.progress)(0);
         }
 
-        if !purges.is_empty() || !unknown.is_empty() {
+        if !new_purges.is_empty() || !unknown.is_empty() {
             self.reload().await?;
-        }
-        self.apply_purges(directory, &listing).await?;
-        Ok(listing)
-    }
-
-    /// Deletes the purged objects from `directory`, whose content is `listing`.
-    pub(super) async fn apply_purges(
-        &self,
-        directory: &LfsDirectory,
-        listing: &LfsListing,
-    ) -> Result<(), StoreError> {
-        for oid in self.oids(LfsState::is_purged) {
-            if listing.sizes.contains_key(&oid) || !listing.purged.contains(&oid) {
-                directory.purge(oid).await?;
-                (self.progress)(0);
-            }
         }
         Ok(())
     }
 
-    /// Like [`Self::compare`] for the LFS store, and records the objects that it has lost.
+    /// Like [`Self::compare_backup`] for the LFS store, and records the objects that it has lost.
     pub(super) async fn compare_live(&mut self) -> Result<(LfsDirectory, LfsListing), StepOutcome> {
         let live = live_directory(self.worker, self.id)?;
-        let listing = self.compare(&live).await?;
+        let listing = live.list().await?;
+        // These markers are not signed, so they must not delete the backup of a known object.
+        let mut purged = listing.purged.clone();
+        purged.retain(|oid| !self.records.contains_key(oid));
+        self.record_unknown(&listing, &purged).await?;
+        for oid in self.oids(LfsState::is_purged) {
+            if listing.sizes.contains_key(&oid) || !listing.purged.contains(&oid) {
+                live.purge(oid).await?;
+                (self.progress)(0);
+            }
+        }
+
         let differs =
             |(oid, record): &(&LfsOid, &LfsRecord)| listing.sizes.get(*oid) != Some(&record.size);
         let suspects: Vec<_> = self.records.iter().filter(differs).map(|(oid, _)| *oid).collect();

@@ -160,8 +160,8 @@ async fn release(ctx: &ReplicaContext<'_>, snapshot: &RepositorySnapshot) -> Ste
         return Err(StepOutcome::Unavailable("cannot confirm the other replicas".into()));
     }
 
-    // Without a marker on any disk, a rebuild of the database would revive the repository.
-    let unmarked = removed_replicas::without_marker(db, ctx.repository).await?;
+    // Without this record on any disk, a rebuild of the database would revive the repository.
+    let unmarked = removed_replicas::without_record(db, ctx.repository).await?;
     if confirmed.iter().all(|id| unmarked.contains(id)) {
         return Err(StepOutcome::Unavailable("no other replica records the removal yet".into()));
     }

@@ -1,7 +1,7 @@
 //! The pull step: makes a mirror's refs equal to those of its upstream.
 //!
-//! LFS objects are copied before the refs that need them move. A failure is recorded for the mirror
-//! and blames no fileserver.
+//! LFS objects are copied before the refs that need them move. Later pulls retry those that stay
+//! missing. A failure is recorded for the mirror and blames no fileserver.
 
 use super::progress::report_phase;
 use super::{StepContext, StepResult};
@@ -15,11 +15,14 @@ use trued_db::serving::pushes;
 use trued_db::storage::mirrors::{self, Mirror};
 use trued_db::storage::{lfs, repositories};
 use trued_model::ByteSize;
+use trued_model::backoff::Backoff;
 use trued_model::checksum::RefTarget;
 use trued_model::humanize::{format_count, truncate};
 use trued_model::id::RepositoryId;
 use trued_model::lfs::LfsState;
-use trued_model::mirror::{MirrorCredentials, is_skipped, matches_pattern, plan_pull};
+use trued_model::mirror::{
+    MirrorCredentials, MirrorSecret, is_skipped, matches_pattern, plan_pull,
+};
 use trued_model::push::RefUpdateError;
 use trued_model::storage_limit::GrowthRefusal;
 use trued_model::wire::push::RefCommand;
@@ -27,6 +30,7 @@ use trued_object_store::StoreError;
 use trued_object_store::lfs::{LfsObject, LfsStore};
 use trued_replication::push;
 use trued_rpc::CallControl;
+use trued_runtime::recovery_key::Purpose;
 use trued_upstream::{Upstream, UpstreamOptions, UpstreamUrl};
 
 mod cache;
@@ -37,6 +41,8 @@ const ACTOR: &str = "mirror";
 const GIT_TIMEOUT: Duration = Duration::from_hours(24);
 /// How long a failure to copy LFS objects delays the refs.
 const LFS_GRACE_PERIOD: Duration = Duration::from_mins(15);
+/// Delays the retries of missing LFS objects, because each reads the whole history.
+const LFS_RETRY: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_hours(6));
 /// Starts the error of a pull that could not copy LFS objects.
 const LFS_FAILED: &str = "cannot copy LFS objects";
 /// Maximum length of a stored error, in characters.
@@ -58,7 +64,7 @@ pub(super) async fn run(step: StepContext<'_>) -> StepResult {
             Ok(outcome)
         }
         Err(error) => {
-            let message = truncate(&format!("{error:#}"), MAX_ERROR_LEN);
+            let message = format_error(&error);
             mirrors::record_error(&worker.database, id, &message).await?;
             if must_wait(worker, id, &error).await? {
                 return Err(StepOutcome::Unavailable(message));
@@ -83,6 +89,15 @@ async fn must_wait(
         }
         _ => false,
     })
+}
+
+/// Which history a pull searches for LFS objects to copy.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum LfsScan {
+    NewCommits,
+    Everything,
+    /// The new commits, and everything once the refs have moved, so that it cannot delay them.
+    Retry,
 }
 
 /// One pull of one mirror.
@@ -125,8 +140,8 @@ impl Pull<'_> {
         let head = remote.head;
         let listed = remote.refs.into_iter().map(|(name, oid)| (name, RefTarget::Object(oid)));
         let is_up_to_date = plan_pull(&current, &mirror.refs, head.as_deref(), listed)?.is_empty();
-        let rescan = self.rescans_lfs().await?;
-        if is_up_to_date && (!rescan || patterns.is_empty()) {
+        let scan = self.choose_lfs_scan().await?;
+        if is_up_to_date && (scan == LfsScan::NewCommits || patterns.is_empty()) {
             return Ok(StepOutcome::succeeded(format!("already up to date{skipped}")));
         }
 
@@ -137,9 +152,12 @@ impl Pull<'_> {
         let commands = plan_pull(&current, &mirror.refs, head.as_deref(), fetched)?;
 
         let known = cache.existing(&object_ids(current.refs.values())).await?;
-        let pointers = cache.lfs_pointers(&all_tips, if rescan { &[] } else { &known }).await?;
-        let warning = self.copy_lfs(&upstream, &pointers).await?;
-        if rescan || warning.is_some() {
+        let scanned = if scan == LfsScan::Everything { &[] } else { known.as_slice() };
+        let pointers = cache.lfs_pointers(&all_tips, scanned).await?;
+        let mut warning = self.copy_lfs(&upstream, &pointers).await?;
+        if scan == LfsScan::Everything {
+            self.record_full_scan(warning.as_deref()).await?;
+        } else if warning.is_some() {
             mirrors::set_lfs_warning(db, id, warning.as_deref()).await?;
         }
 
@@ -149,6 +167,14 @@ impl Pull<'_> {
         } else {
             self.commit(&cache, commands, &known).await?
         };
+        if scan == LfsScan::Retry {
+            let retry = async {
+                let pointers = cache.lfs_pointers(&all_tips, &[]).await?;
+                self.copy_lfs(&upstream, &pointers).await
+            };
+            warning = retry.await.unwrap_or_else(|error| Some(format_error(&error)));
+            self.record_full_scan(warning.as_deref()).await?;
+        }
         let note = warning.map_or_else(String::new, |warning| format!("; {warning}"));
         let message = format!("updated {}{skipped}{note}", format_count(count, "ref"));
         Ok(StepOutcome::Succeeded { message, bytes })
@@ -179,11 +205,6 @@ impl Pull<'_> {
     }
 
     async fn connect(&self, cache: &MirrorCache) -> anyhow::Result<Upstream> {
-        let stored = mirrors::credentials(&self.worker.database, self.mirror).await?;
-        // A parse error could quote a secret.
-        let credentials: MirrorCredentials = stored
-            .and_then(|text| serde_json::from_str(&text).ok())
-            .context("the mirror's credentials are missing or invalid")?;
         let options = UpstreamOptions {
             git: cache.git.clone(),
             scratch: cache.temporary_directory(),
@@ -192,21 +213,53 @@ impl Pull<'_> {
             cancel: self.control.cancel.clone(),
         };
         let url: UpstreamUrl = self.mirror.url.parse()?;
+        let credentials = self.credentials(&url).await?;
         Upstream::connect(&url, credentials.into(), options).await
     }
 
-    /// Whether to check the LFS objects of the whole history: on the first pull, and on a requested
-    /// pull while objects are missing.
-    async fn rescans_lfs(&self) -> trued_db::Result<bool> {
-        let Mirror { repository_id, pulled_at, due_at, interval_ms, lfs_warning, .. } = self.mirror;
-        let Some(pulled_at) = pulled_at else { return Ok(true) };
+    async fn credentials(&self, url: &UpstreamUrl) -> anyhow::Result<MirrorCredentials> {
+        const REMEDY: &str = "set them again with `trued mirror set`";
+
+        let Some(sealed) = mirrors::credentials(&self.worker.database, self.mirror).await? else {
+            return Ok(MirrorCredentials::default());
+        };
+        let unsealed = self.worker.recovery_keys.unseal(Purpose::MirrorCredentials, &sealed);
+        let secret: MirrorSecret = unsealed.map_err(|error| {
+            anyhow::anyhow!("cannot unseal the credentials: {error}; restore the key, or {REMEDY}")
+        })?;
+        ensure!(secret.url == url.as_str(), "the credentials are for another upstream; {REMEDY}");
+        Ok(secret.credentials)
+    }
+
+    async fn choose_lfs_scan(&self) -> trued_db::Result<LfsScan> {
+        let mirror = self.mirror;
+        let Some(pulled_at) = mirror.pulled_at else { return Ok(LfsScan::Everything) };
+        if !self.lacks_lfs_objects(mirror.lfs_warning.as_deref()).await? {
+            return Ok(LfsScan::NewCommits);
+        }
         // A request makes a pull due before its interval has passed.
-        let is_requested = *due_at < *pulled_at + interval_ms.to_duration();
-        if !is_requested || self.worker.stores.lfs.is_none() {
+        let is_requested = mirror.due_at < pulled_at + mirror.interval_ms.to_duration();
+        let is_due = is_requested || mirror.lfs_retry_at <= mirror.now;
+        Ok(if is_due { LfsScan::Retry } else { LfsScan::NewCommits })
+    }
+
+    async fn lacks_lfs_objects(&self, warning: Option<&str>) -> trued_db::Result<bool> {
+        if self.worker.stores.lfs.is_none() {
             return Ok(false);
         }
-        let lost = lfs::oldest(&self.worker.database, *repository_id, LfsState::Lost, 1).await?;
-        Ok(lfs_warning.is_some() || !lost.is_empty())
+        let db = &self.worker.database;
+        let id = self.mirror.repository_id;
+        Ok(warning.is_some() || !lfs::oldest(db, id, LfsState::Lost, 1).await?.is_empty())
+    }
+
+    async fn record_full_scan(&self, warning: Option<&str>) -> trued_db::Result<()> {
+        let db = &self.worker.database;
+        let id = self.mirror.repository_id;
+        mirrors::set_lfs_warning(db, id, warning).await?;
+        let is_lacking = self.lacks_lfs_objects(warning).await?;
+        let retries = if is_lacking { self.mirror.lfs_retries + 1 } else { 0 };
+        let delay = LFS_RETRY.delay(u32::try_from(retries).unwrap_or(u32::MAX));
+        mirrors::delay_lfs_retry(db, id, retries, delay).await
     }
 
     /// Copies the LFS objects that the repository lacks. Returns a warning if any stay missing.
@@ -229,7 +282,7 @@ impl Pull<'_> {
                 "{} missing or corrupt upstream",
                 format_count(count, "LFS object")
             ))),
-            Err(error) if keeps_failing => Ok(Some(truncate(&format!("{error:#}"), MAX_ERROR_LEN))),
+            Err(error) if keeps_failing => Ok(Some(format_error(&error))),
             Err(error) => Err(error),
         }
     }
@@ -284,6 +337,10 @@ impl Pull<'_> {
             seconds += 1;
         }
     }
+}
+
+fn format_error(error: &anyhow::Error) -> String {
+    truncate(&format!("{error:#}"), MAX_ERROR_LEN)
 }
 
 /// Returns the object IDs among `targets`.

@@ -19,9 +19,8 @@ pub(super) async fn run(step: StepContext<'_>) -> StepResult {
         let Some(backup) = open_if_enabled(worker, lfs.id, control, "comparing").await? else {
             return Ok(None);
         };
-        let directory = backup.lfs();
-        let listing = lfs.compare(&directory).await?;
-        Ok::<_, StepOutcome>(Some((directory, listing)))
+        let listing = lfs.compare_backup(&backup).await?;
+        Ok::<_, StepOutcome>(Some((backup.lfs(), listing)))
     };
     // Losses are reported even while the backup store is unavailable.
     let compared = compare_backup.await;
@@ -52,6 +51,12 @@ pub(super) async fn run(step: StepContext<'_>) -> StepResult {
         }
     }
     errors.finish()?;
+
+    let now = lfs.db().now().await?;
+    live.delete_abandoned_uploads(now).await?;
+    if let Some((directory, _)) = &backup {
+        directory.delete_abandoned_uploads(now).await?;
+    }
 
     lfs::record_comparison(lfs.db(), lfs.id).await?;
     let message = format!(

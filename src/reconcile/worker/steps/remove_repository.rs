@@ -1,5 +1,5 @@
 //! The `remove-repository` step: one transaction that removes a repository and writes the audit
-//! log. It calls no agent. A controller then delivers the removal markers.
+//! log. It calls no agent. A controller then delivers the repository's record.
 
 use super::{StepContext, StepResult};
 use crate::outcome::StepOutcome;

@@ -72,7 +72,7 @@ pub(super) async fn create_replica(
     require_written(begin_copy(db, ctx.repository, destination, source, ctx.epoch()).await?)?;
 
     let mut response = transfer(ctx, snapshot).await?;
-    let in_sync = publish(ctx, Some(&mut response), leaving).await?;
+    let in_sync = publish(ctx, snapshot, Some(&mut response), leaving).await?;
     let mut message = response.message;
     if !in_sync {
         message.push_str("; a push arrived meanwhile, the next evaluation will recheck");
@@ -82,7 +82,7 @@ pub(super) async fn create_replica(
 
 /// Deletes the rows of incomplete replicas on other fileservers. Only one attempt runs per
 /// repository, so they belong to lost attempts.
-async fn abandon_incomplete(
+pub(super) async fn abandon_incomplete(
     ctx: &ReplicaContext<'_>,
     snapshot: &RepositorySnapshot,
 ) -> Result<(), StepOutcome> {
@@ -156,14 +156,16 @@ pub(super) async fn require_own_replica(
 /// every try, the replica stays in state `creating` and the next attempt continues with it.
 pub(super) async fn publish(
     ctx: &ReplicaContext<'_>,
+    at_start: &RepositorySnapshot,
     mut copied: Option<&mut CopyResponse>,
     leaving: Option<FileserverId>,
 ) -> Result<bool, StepOutcome> {
     let db = &ctx.worker.database;
     let destination = ctx.destination_id();
+    let mut since = at_start.repository.version;
     for round in 1..=ctx.worker.settings.max_rounds {
         let snapshot = match copied.as_deref_mut() {
-            Some(copied) => catch_up(ctx, copied, round).await?,
+            Some(copied) => catch_up(ctx, copied, &mut since, round).await?,
             None => ctx.current_snapshot().await?,
         };
         let bytes = copied.as_ref().map_or(snapshot.repository.bytes, |copied| copied.bytes);

@@ -27,7 +27,7 @@ async fn resume_creation(ctx: &ReplicaContext<'_>, snapshot: &RepositorySnapshot
     let fileserver_id = ctx.destination_id();
     let is_allowed = ctx.rules.allow(fileserver_id);
     if is_allowed && is_complete(ctx, snapshot).await? {
-        let message = if replicate::publish(ctx, None, None).await? {
+        let message = if replicate::publish(ctx, snapshot, None, None).await? {
             "the replica was complete and is now live"
         } else {
             "the replica was complete; a push arrived meanwhile, the next evaluation will recheck"

@@ -3,12 +3,11 @@
 //! A replica that cannot be updated in place is quarantined and rebuilt from a verified source.
 
 use super::compare::compare_all;
-use super::salvage::salvage;
 use super::scrub::record_scrub;
 use super::{ReplicaContext, StepContext, StepResult};
 use crate::outcome::{StepOutcome, require_written, rpc_error_code};
 use crate::snapshot::RepositorySnapshot;
-use trued_db::storage::maintenance;
+use trued_db::storage::{maintenance, prunes};
 use trued_model::ByteSize;
 use trued_model::checksum::Checksum;
 use trued_model::fleet::Replica;
@@ -20,11 +19,8 @@ use trued_rpc::CallError;
 
 pub(super) async fn run(step: StepContext<'_>) -> StepResult {
     let (ctx, snapshot) = step.load_replica(RepositorySnapshot::require_replica).await?;
-    if ctx.endpoints.source.is_none() {
-        return salvage(&ctx, snapshot).await;
-    }
     let mut response = sync_from_source(&ctx, &snapshot).await?;
-    let in_sync = compare_all(&ctx, &mut response).await?;
+    let in_sync = compare_all(&ctx, &mut response, snapshot.repository.version).await?;
     let mut message = response.message;
     if !in_sync {
         message.push_str(
@@ -65,7 +61,12 @@ async fn try_in_place(
     mode: ResyncMode,
 ) -> Result<Option<CopyResponse>, StepOutcome> {
     use RpcErrorCode::{Corrupt, Failed, NotFound, SourceFailed};
-    match send_resync(ctx, snapshot, mode).await {
+    // Only a replica that has merely missed pushes is known to have the objects of earlier ones.
+    let replica = snapshot.replica(ctx.destination_id());
+    let stale = replica.filter(|replica| last_in_sync(replica).is_some());
+    let since = stale.and_then(|replica| replica.version).unwrap_or(0);
+    let keep = prunes::replaced_tips(&ctx.worker.database, ctx.repository, since).await?;
+    match send_resync(ctx, &ResyncRequest { keep, ..build_request(ctx, snapshot, mode) }).await {
         Ok(response) => Ok(Some(response)),
         Err(error)
             if matches!(
@@ -85,7 +86,8 @@ async fn rebuild(
     ctx: &ReplicaContext<'_>,
     snapshot: &RepositorySnapshot,
 ) -> Result<CopyResponse, StepOutcome> {
-    let response = match send_resync(ctx, snapshot, ResyncMode::Rebuild).await {
+    let request = build_request(ctx, snapshot, ResyncMode::Rebuild);
+    let response = match send_resync(ctx, &request).await {
         Ok(response) => response,
         Err(error) => return Err(diagnose(ctx, snapshot, error).await),
     };
@@ -129,14 +131,12 @@ enum VerifyDepth {
 
 async fn send_resync(
     ctx: &ReplicaContext<'_>,
-    snapshot: &RepositorySnapshot,
-    mode: ResyncMode,
+    request: &ResyncRequest,
 ) -> Result<CopyResponse, CallError> {
     let Some(source) = &ctx.endpoints.source else { return Err(CallError::Cancelled) };
-    let request = build_request(ctx, snapshot, mode);
     let destination = &ctx.endpoints.destination;
     ctx.agents()
-        .run(calls::Resync, destination, ctx.transfer_from(source), &request, ctx.control)
+        .run(calls::Resync, destination, ctx.transfer_from(source), request, ctx.control)
         .await
 }
 
@@ -211,6 +211,7 @@ pub(super) fn build_request(
             .replica(ctx.destination_id())
             .filter(|_| mode == ResyncMode::Stale)
             .and_then(last_in_sync),
+        keep: Vec::new(),
     }
 }
 

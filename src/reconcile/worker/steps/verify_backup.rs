@@ -1,14 +1,14 @@
 //! The verify-backup step: restores the newest point of the current chain to a temporary directory,
 //! and records the result.
 
-use super::backup::{current_chain, open, wait_for_store};
+use super::backup::{current_chain, newest_point, open, wait_for_store, write_record};
 use super::lfs::RepositoryLfs;
 use super::{StepContext, StepResult};
 use crate::Worker;
 use crate::outcome::StepOutcome;
 use tempfile::TempDir;
 use tokio::task::JoinHandle;
-use trued_backup::{BackupError, PointId, RepositoryBackup};
+use trued_backup::{PointId, RepositoryBackup};
 use trued_db::storage::backups;
 use trued_git::Git;
 use trued_model::humanize::format_count;
@@ -25,29 +25,26 @@ pub(super) async fn run(step: StepContext<'_>) -> StepResult {
     let chain = current_chain(&chains)
         .ok_or_else(|| StepOutcome::Stale("the repository has no current backup".into()))?;
 
+    // A restore needs the record too, and a damaged one is no reason for a new chain.
+    write_record(worker, &backup).await?;
+
     let mut points = backup.points().await?;
     points.retain(|point| point.complete && point.id.chain == chain.chain);
-    let is_whole = i64::try_from(points.len()).is_ok_and(|stored| stored >= chain.points);
-    let error = if let Some(newest) = points.last().filter(|_| is_whole) {
-        trial_restore(worker, control, &backup, newest.id).await?
+    let restored = if let Some(newest) = newest_point(chain, &points) {
+        let damage = trial_restore(worker, control, &backup, newest).await?;
+        damage.map_or_else(|| Ok(newest.to_string()), Err)
     } else {
         let expected = format_count(chain.points, "point");
-        Some(format!(
-            "the store has {} of {expected} of chain {}",
-            points.len(),
-            chain.chain.as_millis()
-        ))
+        let id = chain.chain.as_millis();
+        Err(format!("the store has {} of {expected} of chain {id}", points.len()))
     };
 
-    backups::record_verification(db, attempt, backup.id, chain.chain, error.as_deref()).await?;
-    if let Some(error) = error {
-        return Err(StepOutcome::failed(format!("{error}; starting a new chain")));
-    }
+    let restored = restored.as_deref().map_err(String::as_str);
+    backups::record_verification(db, attempt, backup.id, chain.chain, restored).await?;
+    let point =
+        restored.map_err(|error| StepOutcome::failed(format!("{error}; starting a new chain")))?;
     let bytes = points.iter().map(|point| point.bytes).sum();
-    Ok(StepOutcome::Succeeded {
-        message: format!("chain {} restored", chain.chain.as_millis()),
-        bytes,
-    })
+    Ok(StepOutcome::Succeeded { message: format!("point {point} restored"), bytes })
 }
 
 /// Restores `point` to a temporary directory. Returns a description of its damage, if it has any.
@@ -64,7 +61,7 @@ async fn trial_restore(
     directory.remove().await;
     match assembled {
         Ok(()) => {}
-        Err(corrupt @ BackupError::Corrupt { .. }) => return Ok(Some(corrupt.to_string())),
+        Err(error) if error.is_unusable() => return Ok(Some(error.to_string())),
         // Other errors do not show that the backup is damaged, so no result is recorded.
         Err(error) => return Err(error.into()),
     }
@@ -91,7 +88,7 @@ async fn find_omitted_lfs(
     Ok(omitted.first().copied())
 }
 
-async fn scratch_directory(worker: &Worker) -> Result<(TempDir, Git), StepOutcome> {
+pub(super) async fn scratch_directory(worker: &Worker) -> Result<(TempDir, Git), StepOutcome> {
     let parent = worker.settings.scratch();
     let git_memory = worker.settings.git_memory.nonzero();
     let created = tokio::task::spawn_blocking(move || {
@@ -106,7 +103,7 @@ async fn scratch_directory(worker: &Worker) -> Result<(TempDir, Git), StepOutcom
 
 /// Deletes a directory on the blocking pool, even if the step is cancelled. Deleting a whole
 /// repository would stall the other tasks of an async thread.
-struct ScratchGuard(Option<TempDir>);
+pub(super) struct ScratchGuard(pub(super) Option<TempDir>);
 
 impl ScratchGuard {
     /// Waits for the deletion, so that the next step has the disk space.

@@ -34,6 +34,7 @@ pub(super) async fn contents(
         problem: None,
         bytes: ByteSize::ZERO,
         epochs: EpochsResponse::default(),
+        record: None,
         removal: None,
     });
     let entries = entries.into_iter().collect();
@@ -67,6 +68,7 @@ pub(super) fn verify_response(
             loose: 0,
             indexed: true,
             unpacked_bytes: ByteSize::ZERO,
+            old_packs: 0,
             base: None,
         },
         generation: GENERATION,

@@ -156,6 +156,19 @@ on_each_engine! {
         assert!(!lfs.live.join(oid("secret")).exists());
     }
 
+    async fn a_forged_purge_deletes_nothing(scratch) {
+        let mut lfs = Fixture::start(scratch).await;
+        lfs.add("a").await;
+        for directory in [&lfs.live, &lfs.backup] {
+            fs::write(directory.join(oid("a") + ".purged"), "").unwrap();
+        }
+        let list = serde_json::json!({ "oids": [oid("a")] });
+        fs::write(lfs.backup.with_file_name("purged-lfs"), list.to_string()).unwrap();
+        assert_eq!(lfs.run(Step::ReconcileLfs).await, "succeeded");
+        lfs.assert_intact("a").await;
+        assert!(lfs.backup.join(oid("a")).exists());
+    }
+
     async fn a_chain_does_not_expire_after_its_replacement_was_lost(scratch) {
         let mut lfs = Fixture::start(scratch).await;
         lfs.add("a").await;

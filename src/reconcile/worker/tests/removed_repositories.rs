@@ -32,7 +32,7 @@ on_each_engine! {
         assert!(copy.in_sync && !fleet.replica(1).await.unwrap().in_sync);
         let message = run(&mut fleet, None, 1).await.message;
         assert_eq!(message, "no other replica records the removal yet");
-        let delivered = "DELETE FROM removal_markers WHERE fileserver_id = 4 RETURNING version";
+        let delivered = "DELETE FROM due_records WHERE fileserver_id = 4 RETURNING due_at";
         fleet.query_i64(delivered).await;
         assert_eq!(run(&mut fleet, None, 1).await.outcome, "succeeded");
         assert!(fleet.replica(1).await.is_none());
@@ -40,7 +40,7 @@ on_each_engine! {
 
     async fn damaged_replicas_of_a_removed_repository_are_not_relied_on(scratch) {
         let mut fleet = removed_fleet(scratch).await;
-        fleet.query_i64("DELETE FROM removal_markers RETURNING version").await;
+        fleet.query_i64("DELETE FROM due_records RETURNING due_at").await;
         fleet.set_checksum(2, Some(sum(7)));
         assert_eq!(run(&mut fleet, None, 1).await.message, "cannot confirm the other replicas");
         assert_eq!(fleet.replica(2).await.unwrap().verified_at, None);

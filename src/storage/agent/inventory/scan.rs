@@ -139,7 +139,15 @@ impl InventoryScanner {
         pass.pause().await;
         let this = Arc::clone(self);
         let number = pass.number;
-        blocking(move || this.scan_repository(id, number)).await
+        blocking(move || {
+            this.scan_repository(id, number)?;
+            // Afterwards, each delivery of a record refreshes its version.
+            if !this.inventory.progress().complete {
+                this.inventory.refresh_record_version(id)?;
+            }
+            Ok(())
+        })
+        .await
     }
 
     /// Scans one repository. An error concerns the root, not this repository.

@@ -1,4 +1,4 @@
-//! Handlers that create a replica from a client's pack and refs, or as a fork.
+//! Handlers that receive the packs and refs of a new replica, or create one as a fork.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,13 +6,16 @@ use std::time::Duration;
 use axum::Json;
 use axum::body::Body;
 use tokio::io::{AsyncRead, AsyncReadExt as _};
+use tokio::time::Instant;
 use tokio_util::io::StreamReader;
 use trued_model::grant::Grant;
 use trued_model::id::RepositoryId;
-use trued_model::wire::{ForkResponse, ImportResponse, PackResponse, RpcError, calls};
+use trued_model::wire::{
+    ForkResponse, ImportResponse, PackResponse, RpcError, RpcErrorCode, calls,
+};
 use trued_runtime::body::with_idle_timeout;
 
-use super::guards::{WriterGuards, check_same_repository, lock_exclusive};
+use super::guards::{WriterGuards, check_same_repository, lock_concurrent};
 use super::handler::Authorized;
 use crate::operation::{self, ProgressStream};
 use crate::state::AgentState;
@@ -21,6 +24,10 @@ use crate::storage;
 /// Idle timeout for a pack upload. It exceeds the time that the sender waits for its slowest
 /// replica; otherwise one hung replica would make the others time out.
 pub(super) const UPLOAD_IDLE_TIMEOUT: Duration = Duration::from_mins(2);
+/// How long to wait for an earlier request, whose client may have just been killed. It is less than
+/// the time that the sender waits for its slowest replica.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long to drain the body of a rejected request, so that the sender can read the error.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 const DRAIN_BUFFER_SIZE: usize = 64 * 1024;
@@ -39,6 +46,32 @@ pub(super) async fn pack(
             let mut pack = StreamReader::new(blocks);
             let response = storage::import_pack(&store, id, format, &mut pack, &work).await;
             // Release the repository first, because draining can take seconds.
+            drop(guards);
+            if response.is_err() {
+                drain_body(&mut pack).await;
+            }
+            response
+        });
+    Ok(Json(response.await?))
+}
+
+pub(super) async fn backup_pack(
+    agent: Arc<AgentState>,
+    call: Authorized<calls::UploadBackupPack>,
+) -> Result<Json<PackResponse>, RpcError> {
+    let id = call.repository()?;
+    let format = call.query()?.object_format;
+    let blocks = with_idle_timeout(call.body.into_data_stream(), UPLOAD_IDLE_TIMEOUT);
+    let mut pack = StreamReader::new(blocks);
+    let guards = lock_concurrent(&agent, id, &call.verified.grant).await;
+    if guards.is_err() {
+        drain_body(&mut pack).await;
+    }
+    let guards = guards?;
+    let store = Arc::clone(&agent.store);
+    let response =
+        operation::run_detached(&agent.tasks, guards.cancel_token(), move |work| async move {
+            let response = storage::add_backup_pack(&store, id, format, &mut pack, &work).await;
             drop(guards);
             if response.is_err() {
                 drain_body(&mut pack).await;
@@ -85,7 +118,25 @@ pub(super) async fn fork(
     }))
 }
 
-/// Like [`lock_exclusive`], but drains the body on rejection. A client with a large body would
+/// Acquires exclusive write access and a transfer permit. A creation has no epoch with which to
+/// cancel earlier work, and its sender cannot repeat a pack.
+async fn wait_for_lock(
+    agent: &AgentState,
+    id: RepositoryId,
+    grant: &Grant,
+) -> Result<WriterGuards, RpcError> {
+    let deadline = Instant::now() + LOCK_TIMEOUT;
+    loop {
+        match agent.epochs.write(id, grant.epoch, &agent.tasks.token()).await {
+            Err(error) if error.code == RpcErrorCode::Busy && Instant::now() < deadline => {
+                tokio::time::sleep(LOCK_POLL_INTERVAL).await;
+            }
+            writer => return WriterGuards::exclusive(agent, id, writer?).await,
+        }
+    }
+}
+
+/// Like [`wait_for_lock`], but drains the body on rejection. A client with a large body would
 /// otherwise see a broken connection instead of the error.
 async fn lock_or_drain(
     agent: &AgentState,
@@ -93,7 +144,7 @@ async fn lock_or_drain(
     grant: &Grant,
     body: &mut Body,
 ) -> Result<WriterGuards, RpcError> {
-    let guards = lock_exclusive(agent, id, grant).await;
+    let guards = wait_for_lock(agent, id, grant).await;
     if guards.is_err() {
         let blocks =
             with_idle_timeout(std::mem::take(body).into_data_stream(), UPLOAD_IDLE_TIMEOUT);

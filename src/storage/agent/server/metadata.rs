@@ -1,5 +1,5 @@
-//! Handlers for status, inventory, disk contents, trusted keys and branch rules, and for a
-//! replica's checksum, epochs, identity and removal marker.
+//! Handlers for status, inventory, disk contents, trusted keys and the description, and for a
+//! replica's checksum, epochs, identity and record.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,8 +12,8 @@ use trued_model::contents::{ContentsPage, EpochsResponse, StoredReplica};
 use trued_model::id::RepositoryId;
 use trued_model::traffic::TrafficMinute;
 use trued_model::wire::{
-    AgentStatus, BranchRulesCopy, ChecksumResponse, InventoryPage, QuarantinePage, RpcError,
-    RpcErrorCode, TrustedComponents, calls,
+    AgentStatus, ChecksumResponse, InventoryPage, QuarantinePage, RpcError, RpcErrorCode,
+    TrustedComponents, calls,
 };
 
 use super::acquire_permit;
@@ -25,6 +25,8 @@ use crate::{operation, storage};
 
 /// Maximum number of replicas in a page of disk contents.
 const MAX_PAGE_SIZE: usize = 500;
+/// Size of its records at which a page is cut short.
+const PAGE_RECORD_BYTES: usize = 4 * 1024 * 1024;
 /// Time after which a page is cut short, because reading millions of refs is slow.
 const PAGE_TIME_LIMIT: Duration = Duration::from_secs(15);
 
@@ -70,32 +72,28 @@ pub(super) async fn set_quota_overrides(
     Ok(NoContent)
 }
 
-pub(super) async fn branch_rules(
+pub(super) async fn description(
     agent: Arc<AgentState>,
-    _call: Authorized<calls::GetBranchRules>,
-) -> Result<Json<Option<BranchRulesCopy>>, RpcError> {
-    Ok(Json(access_branch_rules(move || agent.branch_rules.read()).await?))
+    _call: Authorized<calls::GetDescription>,
+) -> Result<Json<Option<String>>, RpcError> {
+    Ok(Json(access_description(move || agent.description.read()).await?))
 }
 
-pub(super) async fn set_branch_rules(
+pub(super) async fn set_description(
     agent: Arc<AgentState>,
-    mut call: Authorized<calls::PutBranchRules>,
+    mut call: Authorized<calls::PutDescription>,
 ) -> Result<NoContent, RpcError> {
-    let copy: BranchRulesCopy = call.json().await?;
-    if !copy.is_intact() {
-        let reason = "the branch rules do not match their digest";
-        return Err(RpcError::new(RpcErrorCode::BadRequest, reason));
-    }
-    access_branch_rules(move || agent.branch_rules.keep_newest(&copy)).await?;
+    let update = call.json().await?;
+    access_description(move || agent.description.replace(&update)).await?;
     Ok(NoContent)
 }
 
-async fn access_branch_rules<T: Send + 'static>(
+async fn access_description<T: Send + 'static>(
     work: impl FnOnce() -> std::io::Result<T> + Send + 'static,
 ) -> Result<T, RpcError> {
     let result = trued_runtime::blocking::run(work).await.map_err(std::io::Error::other).flatten();
     result.map_err(|error| {
-        RpcError::new(RpcErrorCode::Failed, format!("cannot access branch-rules.json: {error}"))
+        RpcError::new(RpcErrorCode::Failed, format!("cannot access policy.json: {error}"))
     })
 }
 
@@ -172,14 +170,17 @@ async fn read_contents_page(
         highest: storage::highest_repository_id(&agent.store).await?,
     };
 
+    let mut record_bytes = 0;
     for entry in inventory_page.entries {
-        if started.elapsed() > PAGE_TIME_LIMIT {
+        if started.elapsed() > PAGE_TIME_LIMIT || record_bytes > PAGE_RECORD_BYTES {
             page.more = true;
             break;
         }
         page.through = entry.repository;
         if entry.present {
-            page.replicas.push(describe_replica(agent, entry.repository, entry.bytes).await?);
+            let replica = describe_replica(agent, entry.repository, entry.bytes).await?;
+            record_bytes += replica.record.as_ref().map_or(0, String::len);
+            page.replicas.push(replica);
         }
     }
     Ok(page)
@@ -211,8 +212,18 @@ async fn describe_replica(
 
     let identity = storage::read_identity(&agent.store, id).await?;
     let epochs = EpochsResponse { repair: recorded.repair, push: recorded.highest_push() };
-    let removal = storage::removal_marker::read_removal_marker(&agent.store, id).await?;
-    Ok(StoredReplica { repository: id, identity, checksum, problem, bytes, epochs, removal })
+    let record = storage::record::read(&agent.store, id).await?;
+    let removal = storage::record::read_removal_marker(&agent.store, id).await?;
+    Ok(StoredReplica {
+        repository: id,
+        identity,
+        checksum,
+        problem,
+        bytes,
+        epochs,
+        record,
+        removal,
+    })
 }
 
 pub(super) async fn list_quarantine(
@@ -250,12 +261,10 @@ pub(super) async fn put_identity(
     Ok(NoContent)
 }
 
-pub(super) async fn put_removal_marker(
+pub(super) async fn put_records(
     agent: Arc<AgentState>,
-    mut call: Authorized<calls::PutRemovalMarker>,
-) -> Result<NoContent, RpcError> {
-    let id = call.repository()?;
-    let marker = call.json().await?;
-    storage::removal_marker::write_removal_marker(&agent.store, id, marker).await?;
-    Ok(NoContent)
+    mut call: Authorized<calls::PutRecords>,
+) -> Result<Json<Vec<RepositoryId>>, RpcError> {
+    let records = call.json().await?;
+    Ok(Json(storage::record::write_all(&agent.store, records).await?))
 }

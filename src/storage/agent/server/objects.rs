@@ -41,6 +41,16 @@ pub(super) async fn list_refs(
     Ok(([(header::CONTENT_TYPE, "application/octet-stream")], list).into_response())
 }
 
+pub(super) async fn list_readable_refs(
+    agent: Arc<AgentState>,
+    call: Authorized<calls::ListReadableRefs>,
+) -> Result<Response, RpcError> {
+    let id = call.repository()?;
+    let _permit = acquire_permit(&agent.check_permits, "checks").await?;
+    let list = storage::list_readable_refs(&agent.store, id).await?;
+    Ok(([(header::CONTENT_TYPE, "application/octet-stream")], list).into_response())
+}
+
 pub(super) async fn select_refs(
     agent: Arc<AgentState>,
     mut call: Authorized<calls::SelectRefs>,

@@ -50,7 +50,7 @@ pub async fn import_pack(
         return Err(exists_error(id));
     }
     let staging = StagingDir::begin(store, id, STAGING_SUFFIX, format).await?;
-    match index_pack(store, &staging, pack, work).await {
+    match index_pack(store, &staging, &[], pack, work).await {
         Ok(bytes) => {
             let path = staging.path().to_path_buf();
             let objects = disk::blocking(move || packs::count_packed(&path)).await?;
@@ -65,13 +65,14 @@ pub async fn import_pack(
 }
 
 /// Streams into `index-pack`, which hashes every object and writes the index.
-async fn index_pack(
+pub(super) async fn index_pack(
     store: &ReplicaStore,
     staging: &StagingDir,
+    options: &[&str],
     pack: impl AsyncRead + Send + Unpin,
     work: &OperationContext,
 ) -> Result<ByteSize, RpcError> {
-    let arguments = ["index-pack", "--stdin"].map(OsString::from).to_vec();
+    let arguments = ["index-pack", "--stdin"].iter().chain(options).map(OsString::from).collect();
     let mut git = store
         .git
         .command(Some(staging.path()), arguments)

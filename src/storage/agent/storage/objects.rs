@@ -2,7 +2,7 @@
 
 use super::packs;
 use super::peer::PeerClient;
-use crate::{disk, pack_files};
+use crate::disk;
 use std::ffi::OsString;
 use std::path::Path;
 use std::time::Duration;
@@ -252,22 +252,14 @@ pub(super) async fn fetch(
         "--stdin",
         "--end-of-options",
     ];
-    let path = context.repository.to_path_buf();
-    let shares_packs = disk::blocking(move || {
-        let objects = path.join("objects");
-        pack_files::has_shared_pack(&objects)
-            .map_err(|error| disk::io_error("cannot inspect", &objects, &error))
-    })
-    .await?;
     for batch in oids.chunks(FETCH_BATCH_SIZE) {
         let mut arguments: Vec<OsString> = base_arguments.map(OsString::from).to_vec();
         arguments.push(peer.git_url(id).into());
         let mut command =
             peer.configure_git(context.git.command(Some(context.repository), arguments));
-        if shares_packs {
-            // `unpack-objects` sets the modification time of a pack that already has an object.
-            command = command.setting("fetch.unpackLimit", "1");
-        }
+        // A pack appears whole, whereas `unpack-objects` can be interrupted between a commit and
+        // its history. It also sets the modification time of a shared pack that has an object.
+        command = command.setting("fetch.unpackLimit", "1");
         if let Some(lock) = context.lock {
             command = command.inherit_lock(lock.to_path_buf());
         }

@@ -104,6 +104,7 @@ impl ObjectListing {
             // No repack would write indexes for a replica that is empty or has only cruft.
             indexed: self.indexed || sizes.base + sizes.own == ByteSize::ZERO,
             unpacked_bytes: sizes.own.saturating_sub(packed),
+            old_packs: i64::try_from(self.replaced.len()).unwrap_or(i64::MAX),
             base: self.base.as_ref().map(|base| SharedBase { id: base.id, bytes: base.bytes }),
         }
     }

@@ -10,6 +10,7 @@ use crate::peer_connector::PeerConnector;
 use crate::store::{ReplicaStore, SourceReplica};
 use futures::{FutureExt as _, StreamExt as _, TryFutureExt as _};
 use reqwest::{Method, Response, StatusCode};
+use std::collections::HashSet;
 use std::path::Path;
 use std::time::Duration;
 use tokio::io::AsyncWriteExt as _;
@@ -22,7 +23,8 @@ use trued_model::grant::GRANT_HEADER;
 use trued_model::humanize::error_chain;
 use trued_model::id::RepositoryId;
 use trued_model::wire::query::{ReleaseQuery, ServiceQuery};
-use trued_model::wire::route::{Empty, Invocation};
+use trued_model::wire::read::{InspectRequest, InspectResponse};
+use trued_model::wire::route::{Empty, Invocation, Payload};
 use trued_model::wire::{Manifest, ManifestFile, RpcError, RpcErrorCode, calls, scope};
 use trued_runtime::telemetry::traces;
 
@@ -84,9 +86,40 @@ impl<'a> PeerClient<'a> {
         id: RepositoryId,
         format: ObjectFormat,
     ) -> Result<RefSnapshot, RpcError> {
-        let text = self.fetch_body(&Invocation::new(calls::ListRefs, id, &Empty)).await?;
+        self.fetch_refs(&Invocation::new(calls::ListRefs, id, &Empty), format).await
+    }
+
+    /// Fetches what remains of the source's refs, which may be damaged.
+    pub(super) async fn list_readable_refs(
+        &self,
+        id: RepositoryId,
+        format: ObjectFormat,
+    ) -> Result<RefSnapshot, RpcError> {
+        self.fetch_refs(&Invocation::new(calls::ListReadableRefs, id, &Empty), format).await
+    }
+
+    async fn fetch_refs(
+        &self,
+        call: &Invocation,
+        format: ObjectFormat,
+    ) -> Result<RefSnapshot, RpcError> {
+        let text = self.fetch_body(call).await?;
         let parsed = disk::blocking(move || Ok(RefSnapshot::parse(&text, format))).await?;
         parsed.map_err(|error| self.source_error(&error.to_string()))
+    }
+
+    /// Returns those of `objects` that the source has.
+    pub(super) async fn find_objects(
+        &self,
+        id: RepositoryId,
+        objects: &[String],
+    ) -> Result<Vec<String>, RpcError> {
+        let request = InspectRequest { objects: objects.to_vec(), updates: Vec::new() };
+        let text = self.fetch_body(&Invocation::new(calls::Inspect, id, &request)).await?;
+        let response: InspectResponse = serde_json::from_slice(&text)
+            .map_err(|error| self.source_error(&format!("invalid list of objects: {error}")))?;
+        let missing: HashSet<String> = response.missing.into_iter().collect();
+        Ok(request.objects.into_iter().filter(|object| !missing.contains(object)).collect())
     }
 
     /// Pins the source's object files and returns their manifest. Rejects invalid paths.
@@ -279,6 +312,9 @@ impl<'a> PeerClient<'a> {
         let mut request = http.request(method, url).header(GRANT_HEADER, &self.source.grant);
         if let Some(trace_context) = traces::current() {
             request = request.header(traces::HEADER, trace_context.to_string());
+        }
+        if let Payload::Json(body) = &call.payload {
+            request = request.header("content-type", "application/json").body(body.clone());
         }
         if offset > 0 {
             request = request.header("range", format!("bytes={offset}-"));

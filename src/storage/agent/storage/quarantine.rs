@@ -150,26 +150,32 @@ pub(super) fn reject_if_ahead(
     version: Option<i64>,
 ) -> Result<(), RpcError> {
     let exists = std::fs::symlink_metadata(layout.repository(id)).is_ok();
-    let committed = identity::version(&layout.identity(id))?;
-    match version {
-        Some(version) if exists && committed > version => Err(RpcError::new(
-            RpcErrorCode::DatabaseBehind,
-            format!(
-                "the replica of repository {id} has version {committed}, ahead of version \
-                 {version}"
-            ),
-        )),
-        _ => Ok(()),
-    }
+    version.filter(|_| exists).map_or(Ok(()), |version| reject_later_identity(layout, id, version))
 }
 
-/// Removes the identity file and removal marker of an absent replica, which would mislead a rebuild
+/// Like [`reject_if_ahead`], even if only the replica's identity file remains.
+pub(super) fn reject_later_identity(
+    layout: &RootLayout,
+    id: RepositoryId,
+    version: i64,
+) -> Result<(), RpcError> {
+    let committed = identity::version(&layout.identity(id))?;
+    if committed <= version {
+        return Ok(());
+    }
+    let message = format!(
+        "the replica of repository {id} has version {committed}, ahead of version {version}"
+    );
+    Err(RpcError::new(RpcErrorCode::DatabaseBehind, message))
+}
+
+/// Removes the identity file and the record of an absent replica, which would mislead a rebuild
 /// of the database from disk.
 fn remove_identity(layout: &RootLayout, id: RepositoryId) -> Result<(), RpcError> {
     if std::fs::symlink_metadata(layout.repository(id)).is_ok() {
         return Ok(());
     }
-    for path in [layout.identity(id), layout.removal_marker(id)] {
+    for path in [layout.identity(id), layout.record(id), layout.removal_marker(id)] {
         if let Err(error) = std::fs::remove_file(&path)
             && error.kind() != std::io::ErrorKind::NotFound
         {

@@ -2,9 +2,9 @@
 //! writes a multi-pack index and a commit-graph.
 //!
 //! New packs are written to a temporary directory, synced, and installed together. The old packs
-//! are deleted once the readers that predate the new packs and all transfers have finished;
-//! otherwise the next repack deletes them first. Pushes continue meanwhile, so objects that became
-//! reachable again are repacked just before the deletion.
+//! are deleted once the readers that predate the new packs and all transfers have finished.
+//! Otherwise the statistics report them, and the next repack does nothing but delete them. Pushes
+//! continue meanwhile, so objects that became reachable again are repacked before the deletion.
 //!
 //! Unreachable objects are kept for 30 days from the first repack that finds them unreachable. A
 //! push may need them, and so may an operator who restores overwritten refs. A prune
@@ -145,8 +145,12 @@ impl<'a> Repacker<'a> {
         let found = self.scan().await?;
         let initial_packs = found.packs.len();
         let initial_loose = found.loose;
-        let before =
-            if self.delete_previously_replaced().await? { self.scan().await? } else { found };
+        let had_old_packs = self.delete_previously_replaced().await?;
+        // Packing again could leave old packs again, so a busy replica would never rest.
+        if had_old_packs && keep.is_none() {
+            return self.finish(initial_packs, initial_loose).await;
+        }
+        let before = if had_old_packs { self.scan().await? } else { found };
 
         let mut tips = self.tips().await?;
         if let Some(keep) = keep {
@@ -175,23 +179,28 @@ impl<'a> Repacker<'a> {
             && has_bitmap
             && base.is_some() == before.base.is_some()
             && decision.top_up == before.top_up();
-        let retained = if keep.is_some() {
+        if keep.is_some() {
             self.prune(&before, decision, &tips).await?;
-            0
-        } else if well_packed {
-            0
-        } else {
-            self.pack(&before, decision, &tips).await?
-        };
-        self.write_indexes().await?;
+        } else if !well_packed {
+            self.pack(&before, decision, &tips).await?;
+        }
+        self.finish(initial_packs, initial_loose).await
+    }
 
+    /// Writes the indexes, and measures the replica.
+    async fn finish(
+        &self,
+        initial_packs: usize,
+        initial_loose: i64,
+    ) -> Result<RepackResponse, RpcError> {
+        self.write_indexes().await?;
         let after = self.scan().await?;
         let path = self.path();
         let bytes = disk::blocking(move || Ok(disk::usage(&path))).await?;
         Ok(RepackResponse {
             bytes,
             pack_stats: after.stats(),
-            message: format_summary(initial_packs, initial_loose, &after, retained),
+            message: format_summary(initial_packs, initial_loose, &after),
         })
     }
 
@@ -230,21 +239,19 @@ impl<'a> Repacker<'a> {
         Err(RpcError::new(RpcErrorCode::Busy, message))
     }
 
-    /// Writes new packs and deletes the old ones. Returns how many could not be deleted.
+    /// Writes new packs and deletes the old ones, unless readers still use them.
     async fn pack(
         &self,
         before: &ObjectListing,
         decision: sharing::Decision<'_>,
         tips: &[String],
-    ) -> Result<usize, RpcError> {
+    ) -> Result<(), RpcError> {
         self.refresh_mtimes(before, decision).await?;
         let reachable = self.pack_reachable(tips, decision).await?;
         let cruft = self.pack_unreachable(&reachable, &before.packs).await?;
         let old = &before.packs - &(&reachable | &cruft);
-        let count = old.len();
         self.replace(old).await?;
-        let deleted = self.delete_replaced(tips, Vec::new()).await?;
-        Ok(if deleted { 0 } else { count })
+        self.delete_replaced(tips, Vec::new()).await.map(drop)
     }
 
     /// Packs the history of the refs and of `tips`, and deletes all other objects of `before`.
@@ -596,8 +603,8 @@ fn remove_multi_pack_index(directory: &Path) -> Result<(), RpcError> {
     disk::remove_files(&indexes.map(|name| directory.join(name)).collect::<Vec<_>>())
 }
 
-fn format_summary(packs: usize, loose: i64, after: &ObjectListing, retained: usize) -> String {
-    let suffix = match retained {
+fn format_summary(packs: usize, loose: i64, after: &ObjectListing) -> String {
+    let suffix = match after.stats().old_packs {
         0 => String::new(),
         retained => format!("; {retained} old packs stay because readers are still using them"),
     };

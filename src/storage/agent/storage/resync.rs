@@ -6,6 +6,9 @@
 //!
 //! The connectivity check walks all history, unless the replica has only missed pushes. It then
 //! stops at the current refs, as the check of a push does.
+//!
+//! The refs do not reach a commit that was pushed and then deleted, but an undo needs it. A rebuild
+//! copies it with the source's packs. An in-place repair fetches those that the request names.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -29,6 +32,8 @@ use crate::{disk, errors, identity};
 
 /// Maximum number of removed files that the summary names.
 const MAX_NAMED_FILES: usize = 5;
+/// Maximum number of failed fetches while searching for the former tips with a complete history.
+const MAX_FAILED_FETCHES: usize = 32;
 
 /// Makes a replica match the source. Quarantines and rebuilds it if it cannot be repaired in place.
 pub async fn resync(
@@ -39,17 +44,8 @@ pub async fn resync(
     work: &OperationContext,
 ) -> Result<CopyResponse, RpcError> {
     let replica_path = store.layout.repository(id);
-    let committed = identity::version(&store.layout.identity(id))?;
-    let exists = tokio::fs::symlink_metadata(&replica_path).await.is_ok();
-    if exists && committed > request.identity.version {
-        let message = format!(
-            "the replica of repository {id} has version {committed}, ahead of version {}",
-            request.identity.version
-        );
-        return Err(RpcError::new(RpcErrorCode::DatabaseBehind, message));
-    }
-
-    if !exists {
+    quarantine::reject_if_ahead(&store.layout, id, Some(request.identity.version))?;
+    if tokio::fs::symlink_metadata(&replica_path).await.is_err() {
         return rebuild(store, source, request, work, "the replica was missing").await;
     }
     if request.rebuild {
@@ -111,6 +107,7 @@ struct InPlaceResync<'a> {
     /// Whether this pass follows a transfer in the same attempt.
     incremental: bool,
     last_in_sync: Option<Checksum>,
+    keep: &'a [String],
     work: &'a OperationContext,
     peer: PeerClient<'a>,
     replica_path: PathBuf,
@@ -137,6 +134,7 @@ async fn repair_in_place(
         identity,
         incremental: request.incremental,
         last_in_sync: request.last_in_sync,
+        keep: &request.keep,
         work,
         peer: PeerClient::new(store, source, &work.cancel),
         replica_path: store.layout.repository(identity.repository),
@@ -176,7 +174,49 @@ impl InPlaceResync<'_> {
             self.store.record_write(self.identity.repository).await;
             applied?;
         }
-        self.finish(&desired, &diff, transferred, &removed).await
+        // This follows the update, so that git does not fetch the history of the new refs again.
+        let kept = self.fetch_for_undo().await?;
+        self.finish(&desired, &diff, transferred + kept, &removed).await
+    }
+
+    /// Fetches the former tips that the replica lacks. Returns the bytes received.
+    async fn fetch_for_undo(&self) -> Result<ByteSize, RpcError> {
+        let missing = objects::missing(self.context(), self.keep).await?;
+        if missing.is_empty() {
+            return Ok(ByteSize::ZERO);
+        }
+        let before = scan_bytes(&self.replica_path).await?;
+        let fetched = self.fetch_available(&missing, before).await;
+        self.store.record_write(self.identity.repository).await;
+        fetched?;
+        let replica_path = self.replica_path.clone();
+        disk::blocking(move || disk::sync_tree(&replica_path.join("objects"))).await?;
+        Ok(scan_bytes(&self.replica_path).await?.saturating_sub(before))
+    }
+
+    /// Fetches the tips whose history the source has. Unreachable history may have expired or be
+    /// damaged, which must not keep the replica out of service.
+    async fn fetch_available(&self, tips: &[String], local: ByteSize) -> Result<(), RpcError> {
+        let id = self.identity.repository;
+        let mut batches = vec![self.peer.find_objects(id, tips).await?];
+        let mut failures = 0;
+        while failures < MAX_FAILED_FETCHES
+            && let Some(batch) = batches.pop().filter(|batch| !batch.is_empty())
+        {
+            match self.fetch(&batch, local).await {
+                Err(error) if error.code == RpcErrorCode::SourceFailed => {
+                    tracing::warn!(repository.id = id.0, %error, "cannot fetch objects for undo");
+                    failures += 1;
+                    // This fails the resync if the source has gone away.
+                    let batch = self.peer.find_objects(id, &batch).await?;
+                    if batch.len() > 1 {
+                        batches.extend(batch.chunks(batch.len().div_ceil(2)).map(<[_]>::to_vec));
+                    }
+                }
+                result => result?,
+            }
+        }
+        Ok(())
     }
 
     /// Checks whether local corruption explains a failed fetch. Returns `Corrupt` if it does.

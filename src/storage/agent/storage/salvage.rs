@@ -1,10 +1,15 @@
-//! Rebuilds a replica from the union of the valid objects in several corrupt replicas.
+//! Rebuilds a replica from the union of the valid objects in several corrupt replicas. A backup
+//! can supply the refs and reachable objects that all of them lack.
 //!
 //! All work happens in staging. The local replica is quarantined and replaced only if the result
 //! has the authoritative checksum and contains every reachable object. Other replicas are only
 //! read.
 
+mod backup_packs;
 mod pack_builder;
+mod ref_vote;
+
+pub use self::backup_packs::add_backup_pack;
 
 use self::pack_builder::PackBuilder;
 use super::fork::salvaged::Salvaged;
@@ -35,7 +40,7 @@ const MERGED_PACK: &str = "objects/pack/salvage.pack";
 const MAX_INDEX_PACK_OUTPUT: usize = 1024;
 
 /// Rebuilds the local replica from the valid objects in it and in `sources`, and quarantines the
-/// original.
+/// original. Deletes the uploaded packs of a backup, whatever the result.
 ///
 /// # Errors
 /// `Corrupt` if the replicas together lack the authoritative refs or a reachable object; nothing is
@@ -48,13 +53,35 @@ pub async fn salvage(
     work: &OperationContext,
 ) -> Result<CopyResponse, RpcError> {
     let identity = &request.identity;
+    let uploaded = backup_packs::open(store, identity.repository, identity.object_format).await?;
+    let backup = request.uses_backup.then_some(&uploaded);
+    let result = Box::pin(replace_replica(store, sources, backup, request, work)).await;
+    uploaded.discard().await;
+    result
+}
+
+async fn replace_replica(
+    store: &ReplicaStore,
+    sources: &[SourceReplica],
+    backup: Option<&StagingDir>,
+    request: &SalvageRequest,
+    work: &OperationContext,
+) -> Result<CopyResponse, RpcError> {
+    let identity = &request.identity;
     let id = identity.repository;
     let format = identity.object_format;
-    quarantine::reject_if_ahead(&store.layout, id, Some(identity.version))?;
+    // Even without its replica, the identity file shows that the result would lack a push.
+    quarantine::reject_later_identity(&store.layout, id, identity.version)?;
     let peers: Vec<_> =
         sources.iter().map(|source| PeerClient::new(store, source, &work.cancel)).collect();
-    let salvage =
-        Salvage { store, request, work, started: Instant::now(), downloaded: AtomicU64::new(0) };
+    let salvage = Salvage {
+        store,
+        request,
+        backup,
+        work,
+        started: Instant::now(),
+        downloaded: AtomicU64::new(0),
+    };
     let refs = salvage.authoritative_refs(&peers).await?;
 
     let scratch = StagingDir::begin(store, id, "salvage-input", format).await?;
@@ -85,7 +112,8 @@ pub async fn salvage(
     let mut names = vec![store.fileserver.as_str()];
     names.extend(sources.iter().map(|source| source.endpoint.name.as_str()));
     let original = old.path.map(|path| format!("; the original is in {path}")).unwrap_or_default();
-    let message = format!("salvaged from the valid objects on {}{original}", names.join(", "));
+    let action = if backup.is_some() { "restored from the backup and" } else { "salvaged from" };
+    let message = format!("{action} the valid objects on {}{original}", names.join(", "));
 
     let transferred = ByteSize::new(salvage.downloaded.into_inner());
     let staged =
@@ -98,6 +126,7 @@ pub async fn salvage(
 struct Salvage<'a> {
     store: &'a ReplicaStore,
     request: &'a SalvageRequest,
+    backup: Option<&'a StagingDir>,
     work: &'a OperationContext,
     started: Instant,
     /// Bytes received from all sources.
@@ -105,20 +134,21 @@ struct Salvage<'a> {
 }
 
 impl Salvage<'_> {
-    /// Returns the refs of the first replica that matches the authoritative checksum.
+    /// Returns refs with the authoritative checksum: those of one source, or else a combination.
     async fn authoritative_refs(&self, peers: &[PeerClient<'_>]) -> Result<RefSnapshot, RpcError> {
         let id = self.request.identity.repository;
         let format = self.request.identity.object_format;
+        let checksum = self.request.checksum;
+        let key = self.store.key.clone();
         let local = self.store.layout.repository(id);
-        let mut listed = disk::blocking(move || RefSnapshot::read(&local, format)).await;
+        let mut listed = disk::blocking(move || RefSnapshot::read_remains(&local, format)).await;
         let mut peers = peers.iter();
+        let mut damaged = Vec::new();
         let mut errors = Vec::new();
         loop {
             match listed {
-                Ok(refs) if refs.checksum(&self.store.key, format) == self.request.checksum => {
-                    return Ok(refs);
-                }
-                Ok(_) => {}
+                Ok(refs) if refs.checksum(&key, format) == checksum => return Ok(refs),
+                Ok(refs) => damaged.push(refs),
                 Err(error)
                     if matches!(error.code, RpcErrorCode::Cancelled | RpcErrorCode::Busy) =>
                 {
@@ -126,14 +156,24 @@ impl Salvage<'_> {
                 }
                 Err(error) => errors.push(error.message),
             }
-            let Some(peer) = peers.next() else {
-                return Err(incomplete_salvage_error(
-                    "no replica has refs that match the authoritative checksum",
-                    &errors,
-                ));
-            };
-            listed = peer.list_refs(id, format).await;
+            let Some(peer) = peers.next() else { break };
+            listed = peer.list_readable_refs(id, format).await;
         }
+
+        self.work.report("combining refs");
+        let backup_refs = self.request.backup_refs.clone();
+        let combine = move || {
+            match RefSnapshot::parse(&backup_refs, format).ok() {
+                Some(refs) if refs.checksum(&key, format) == checksum => return Ok(Some(refs)),
+                // An older backup may still have a ref that every replica has lost.
+                older => damaged.extend(older),
+            }
+            Ok(ref_vote::combine(&damaged, &key, format, &checksum))
+        };
+        disk::blocking(combine).await?.ok_or_else(|| {
+            let reason = "cannot combine the replicas' refs to match the authoritative checksum";
+            incomplete_salvage_error(reason, &errors)
+        })
     }
 
     /// Builds and verifies the new replica in `target`. Downloads go to `scratch`.
@@ -176,7 +216,7 @@ impl Salvage<'_> {
             on_progress: Some(&progress),
         };
         self.merge(context, files, scratch).await?;
-        match objects::check_connectivity(context, &refs.tips()).await {
+        match self.complete(context, &refs.tips()).await {
             Err(error) if error.code == RpcErrorCode::Corrupt => {
                 errors.insert(0, error.message);
                 return Err(incomplete_salvage_error(
@@ -187,6 +227,14 @@ impl Salvage<'_> {
             result => result?,
         }
         ref_writer::write_initial(context, refs, self.request.identity.object_format).await
+    }
+
+    /// Adds what only the backup has. Returns `Corrupt` if a reachable object is still missing.
+    async fn complete(&self, context: GitContext<'_>, tips: &[String]) -> Result<(), RpcError> {
+        if let Some(backup) = self.backup {
+            backup_packs::copy_reachable(self.store, context, backup, tips).await?;
+        }
+        objects::check_connectivity(context, tips).await
     }
 
     async fn download(&self, peer: &PeerClient<'_>, directory: PathBuf) -> Result<(), RpcError> {
@@ -252,6 +300,9 @@ impl Salvage<'_> {
             if let Some(index) = self.valid_index(context, &pack_paths, scratch.join(name)).await? {
                 indexed.push((index, pack_paths));
             }
+        }
+        if indexed.is_empty() && loose.is_empty() {
+            return Ok(());
         }
 
         let path = context.repository.join(MERGED_PACK);

@@ -117,8 +117,8 @@ impl StagingDir {
             return Self::begin(store, id, kind, format).await;
         }
         let staging = Self { path: path.clone(), remove_on_drop: false, is_durable: false };
-        // The earlier request did not sync `config`, so a power failure may have emptied it.
-        disk::blocking(move || sanitize::restore_config(&path, format)).await?;
+        // The earlier request did not sync `HEAD` and `config`, so a power failure may empty them.
+        disk::blocking(move || init_repository(&path, format)).await?;
         Ok(staging)
     }
 

@@ -67,11 +67,24 @@ impl PackedRefs {
 
     /// Reads and validates all entries, sorted by name.
     pub(super) fn read_all(&self) -> Result<Vec<RefEntry>, RpcError> {
+        parse_packed(&self.content()?, self.format).map_err(|message| corrupt_file(&message))
+    }
+
+    /// Reads the entries of a file that may be damaged, in the file's order.
+    pub(super) fn read_valid_lines(&self) -> Result<Vec<RefEntry>, RpcError> {
+        let content = self.content()?;
+        let lines = content.split_inclusive(|byte| *byte == b'\n');
+        // A truncated line would name another ref.
+        let complete = lines.filter_map(|line| line.strip_suffix(b"\n"));
+        Ok(complete.filter_map(|line| parse_packed_line(line, self.format).ok()).collect())
+    }
+
+    fn content(&self) -> Result<Vec<u8>, RpcError> {
         let mut content = Vec::new();
         if let Some(mut reader) = self.reader_at(0)? {
             reader.read_to_end(&mut content).map_err(|error| self.unreadable(&error))?;
         }
-        parse_packed(&content, self.format).map_err(|message| corrupt_file(&message))
+        Ok(content)
     }
 
     /// Prepares for about `lookups` searches. Loads the file if that is faster, or if it is not

@@ -1,14 +1,15 @@
 //! One repository's LFS objects in the LFS store or in a backup, which have the same layout.
 //!
 //! The key `OID` holds an object's content. The empty `OID.purged` replaces it when an operator
-//! purges the object, so that the purge outlasts the database.
+//! purges the object, so that the purge outlasts the database. Anyone who can write to the store
+//! can forge that marker, so a backup has a signed list instead.
 
 use super::{LfsObject, LfsOid};
-use crate::{Digest, Store, StoreError, verify};
+use crate::{Connection, Digest, Store, StoreError, verify};
 use bytes::Bytes;
 use futures::TryStreamExt as _;
 use std::collections::{BTreeMap, BTreeSet};
-use trued_model::ByteSize;
+use trued_model::{ByteSize, Timestamp};
 use trued_runtime::body::ByteStream;
 
 pub(super) const PURGED_SUFFIX: &str = ".purged";
@@ -59,6 +60,14 @@ impl LfsDirectory {
             }
         }
         Ok(listing)
+    }
+
+    /// Deletes the partial uploads of killed writers. A bucket does this by a lifecycle rule.
+    pub async fn delete_abandoned_uploads(&self, now: Timestamp) -> Result<(), StoreError> {
+        if let Connection::Directory(directory) = self.store.connect().await? {
+            directory.delete_abandoned(&self.prefix, now).await?;
+        }
+        Ok(())
     }
 
     /// Streams an object. The stream fails before its end if the content is corrupt.

@@ -2,12 +2,15 @@
 //! that they reach.
 //!
 //! The refs are read once. Agents then write the replicas under a new ID, the LFS objects are
-//! copied, and one transaction makes the fork visible. A fork that fails before that is never
-//! continued: its replicas are deleted as orphans.
+//! copied, and one transaction makes the fork visible. A fork that fails before that is abandoned:
+//! its replicas are deleted as orphans. One whose process dies waits for an admin.
 
+mod adoption;
 mod lfs;
 mod refs;
 mod replicas;
+
+pub use adoption::ForkAdoption;
 
 use std::sync::Arc;
 
@@ -28,10 +31,11 @@ use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::labels::{LabelChange, Labels};
 use trued_model::placement::NewRepository;
 use trued_model::push::RefListing;
-use trued_object_store::lfs::LfsStore;
+use trued_object_store::lfs::{LfsListing, LfsStore};
 use trued_runtime::memory::MemoryError;
 use trued_runtime::shutdown::failpoint;
 
+use self::lfs::{CopiedObjects, LfsCopy};
 use self::replicas::ForkWriter;
 use super::on_push::place_first;
 use super::quota::Account;
@@ -128,7 +132,7 @@ struct PendingFork<'a> {
 
 impl RepositoryCreator {
     /// Creates a fork. The first of a large repository can take minutes. If the future is dropped,
-    /// the fork is complete or absent, and an operator has to abandon what it leaves.
+    /// the fork is complete or absent, and an admin has to adopt or abandon what it leaves.
     pub async fn fork(
         &self,
         coordinator: &Arc<PushCoordinator>,
@@ -143,7 +147,7 @@ impl RepositoryCreator {
         options: &ForkOptions<'_>,
     ) -> Result<Repository, ForkError> {
         Self::validate_name(options.name)?;
-        self.check_storage_limit(options.name).await?;
+        self.check_may_create(options.name).await?;
         let db = &self.database;
         let client = Client::new(options.user, Client::default().address);
         let selection = refs::selection(options.branch, options.hidden_refs)?;
@@ -182,7 +186,7 @@ impl RepositoryCreator {
             branch,
             refs,
         };
-        let work = Box::pin(fork.complete(&mut creation, chosen));
+        let work = self.while_renewing(id, Box::pin(fork.complete(&mut creation, chosen)));
         let timed_out = |_| Err(ForkError::Unavailable("the fork timed out".to_owned()));
         let created = match timeout(forking::TIMEOUT, work).await.unwrap_or_else(timed_out) {
             Ok(created) => created,
@@ -274,7 +278,20 @@ impl PendingFork<'_> {
         let replicas = writer.agreeing(&written)?;
         failpoint("fork.written");
         // After the replicas, because the purge of an orphan is what deletes leftover LFS objects.
-        let copied = Box::pin(self.copy_lfs_objects(&replicas, creation.fleet)).await?;
+        let copied = if self.details.has_lfs_objects {
+            let copy = LfsCopy {
+                creator: self.creator,
+                memory: &self.coordinator.memory,
+                client: &self.client,
+                store: options.lfs,
+                source: options.source,
+                fork: self.id,
+                existing: &LfsListing::default(),
+            };
+            Box::pin(copy.run(&replicas, creation.fleet)).await?
+        } else {
+            CopiedObjects::default()
+        };
         written.drop_drained(db).await?;
         let replicas = writer.agreeing(&written)?;
         if let Some(check) = &options.access_check {
@@ -297,6 +314,7 @@ impl PendingFork<'_> {
         };
         let written = WrittenFork {
             id: self.id,
+            name: options.name,
             source: options.source,
             source_version: self.source.version,
             branch: &self.branch,
@@ -323,7 +341,7 @@ impl PendingFork<'_> {
             return Ok(());
         }
         let rules = branch_rules::current(&self.creator.database).await?;
-        let rules = rules.select(self.id, options.name, labels);
+        let rules = rules.select(options.name, labels);
         let refusal = find_refusal(&self.refs, &rules, options.user).await;
         if let Some(reason) = refusal {
             return Err(ForkError::Forbidden(reason));
@@ -341,7 +359,9 @@ impl PendingFork<'_> {
         if !forking::abandon(db, self.id).await? {
             // The timeout may have interrupted the wait that follows the commit.
             trued_db::route_leases::wait_for_outdated(db, self.id).await;
-            return repositories::by_id(db, self.id).await?.ok_or(error);
+            if let Some(created) = repositories::by_id(db, self.id).await? {
+                return Ok(created);
+            }
         }
         if self.details.has_lfs_objects
             && let Some(store) = self.options.lfs

@@ -84,7 +84,8 @@ impl RepositoryCreator {
         chosen: &[FileserverId],
     ) -> Result<Import, ImportError> {
         let repository = &creation.repository;
-        match repositories::begin_import(&self.database, repository, chosen).await {
+        let former_id = creation.record.map(|record| record.repository);
+        match repositories::begin_import(&self.database, repository, chosen, former_id).await {
             Ok(import) if import.object_format == repository.object_format => Ok(import),
             Ok(other) => Err(ImportError::OtherFormat(other.object_format)),
             Err(error) => Err(self.unless_exists(&repository.name, error.into()).await),
@@ -100,7 +101,8 @@ impl RepositoryCreator {
         upload: Upload,
         event: AuditEvent<'_>,
     ) -> Result<Imported, ImportError> {
-        match Box::pin(self.write_and_finish(creation, import, upload, event)).await {
+        let work = Box::pin(self.write_and_finish(creation, import, upload, event));
+        match self.while_renewing(import.id, work).await {
             Ok(created) => Ok(created),
             Err(error) => Err(self.unless_exists(&import.name, error).await),
         }
@@ -152,7 +154,12 @@ impl RepositoryCreator {
             event.detail["labels"] = json!(import.labels);
         }
         let audited = db.with_audit(&event);
-        let created = repositories::finish_import(&audited, id, &checksum, &sizes).await?;
+        let created = match creation.record {
+            Some(record) => {
+                repositories::finish_restore(&audited, id, &checksum, &sizes, record).await?
+            }
+            None => repositories::finish_import(&audited, id, &checksum, &sizes).await?,
+        };
 
         // The rules may have changed during an upload. They then move the replicas that they
         // forbid. Without a restriction, strict rules allow no copy until they can be evaluated.

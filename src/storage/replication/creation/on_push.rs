@@ -10,6 +10,7 @@ use tokio::time::Instant;
 use trued_db::DatabaseError;
 use trued_db::access::audit::AuditEvent;
 use trued_db::policy::{fleet_settings, storage_limits};
+use trued_db::reconcile::recovery_hold;
 use trued_db::topology::fileservers;
 use trued_model::ByteSize;
 use trued_model::audit::AuditAction;
@@ -17,6 +18,7 @@ use trued_model::fleet::{DiskState, ObjectFormat, RESERVED_NAME_PREFIX, is_repos
 use trued_model::id::FileserverId;
 use trued_model::labels::Labels;
 use trued_model::placement::NewRepository;
+use trued_model::recovery_hold::RecoveryHold;
 use trued_model::storage_limit::GrowthRefusal;
 
 /// An empty repository that a client of a router asks for.
@@ -66,6 +68,8 @@ pub enum CreateError {
     PlacementRule(PlacementError),
     #[error("{0} is being imported: try again when the import has finished")]
     ImportInProgress(String),
+    #[error("the repository cannot be created while the fleet is being recovered: try again later")]
+    Recovering,
     #[error("cannot create the repository: the database is down")]
     Database(#[from] DatabaseError),
 }
@@ -101,6 +105,7 @@ impl From<CreateError> for CreationFailure {
             | CreateError::TooFewReplicas { .. }
             | CreateError::PlacementRule(_)
             | CreateError::ImportInProgress(_)
+            | CreateError::Recovering
             | CreateError::Database(_) => Self::Unavailable(error.to_string()),
         }
     }
@@ -122,7 +127,14 @@ impl RepositoryCreator {
         }
     }
 
-    pub(super) async fn check_storage_limit(&self, name: &str) -> Result<(), CreateError> {
+    /// Fails if a recovery or a storage limit keeps Git users from creating `name`.
+    pub(super) async fn check_may_create(&self, name: &str) -> Result<(), CreateError> {
+        match recovery_hold::current(&self.database).await? {
+            Some(RecoveryHold::Policy | RecoveryHold::Restore) => {
+                return Err(CreateError::Recovering);
+            }
+            Some(RecoveryHold::Review) | None => {}
+        }
         let refusal = storage_limits::of_new_name(&self.database, name).await?;
         refusal.map_or(Ok(()), |refusal| Err(CreateError::StorageLimit(refusal)))
     }
@@ -144,7 +156,7 @@ impl RepositoryCreator {
     pub async fn create_new(&self, request: CreateRequest<'_>) -> Result<bool, CreateError> {
         let CreateRequest { name, user, object_format, .. } = request;
         Self::validate_name(name)?;
-        self.check_storage_limit(name).await?;
+        self.check_may_create(name).await?;
         let db = &self.database;
         let repository = NewRepository {
             name: name.to_owned(),

@@ -49,6 +49,9 @@ pub(crate) async fn read_source(
     for _ in 0..MAX_TRIES {
         let snapshot = PushSnapshot::read(coordinator, id).await?;
         let snapshot = snapshot.ok_or(ForkError::SourceNotFound)?;
+        if let Some(refusal) = snapshot.blockers.recovery_refusal {
+            return Err(ForkError::Unavailable(refusal.to_owned()));
+        }
         if snapshot.blockers.is_database_behind {
             let reason = "the source is ahead of the database: it cannot be forked until an \
                           operator rolls the database forward (DATABASE_BEHIND)";

@@ -446,6 +446,9 @@ pub(super) fn check_writable(
     {
         return Err(Refusal::forbidden(mirrors::refusal_message(url)));
     }
+    if let Some(refusal) = blockers.recovery_refusal {
+        return Err(Refusal::unavailable(refusal));
+    }
     if blockers.is_database_behind {
         return Err(Refusal::unavailable(DATABASE_BEHIND_MESSAGE));
     }

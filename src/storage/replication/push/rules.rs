@@ -64,6 +64,6 @@ impl PushCoordinator {
         } else {
             Labels::default()
         };
-        Ok(rules.select(id, &repository.name, &labels))
+        Ok(rules.select(&repository.name, &labels))
     }
 }

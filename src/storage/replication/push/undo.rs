@@ -1,8 +1,7 @@
 //! Reverts a push by a quorum write, and finds the forced updates in the push log.
 //!
-//! New replicas copy their source's unreachable objects, but a replica that missed a ref's whole
-//! lifetime never received its objects. An undo therefore needs them on only one replica, and sends
-//! them to the others as its pack.
+//! Each replica expires its unreachable objects at its own time. An undo therefore needs them on
+//! only one replica, and sends them to the others as its pack.
 
 use super::PushCoordinator;
 use super::ref_update::{read_snapshot, update_refs_with_pack};

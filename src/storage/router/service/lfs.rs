@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use trued_db::DatabaseError;
 use trued_db::error::format_chain;
+use trued_db::serving::pushes;
 use trued_db::serving::routing::Route;
 use trued_db::storage::mirrors;
 use trued_model::Timestamp;
@@ -154,12 +155,15 @@ impl Dispatcher {
         match (route, access) {
             (Some(route), Access::Read) => Ok(route),
             (Some(route), Access::Write | Access::Admin) => {
-                let refusal = mirrors::write_refusal(&self.creator.database, route.id).await;
-                match refusal {
-                    Ok(None) => Ok(route),
-                    Ok(Some(message)) => Err(GitError::Forbidden(message)),
-                    Err(error) => Err(database_error(route.id, &error)),
+                let blockers = pushes::blockers(&self.creator.database, route.id).await;
+                let blockers = blockers.map_err(|error| database_error(route.id, &error))?;
+                if let Some(url) = &blockers.upstream {
+                    return Err(GitError::Forbidden(mirrors::refusal_message(url)));
                 }
+                if let Some(refusal) = blockers.recovery_refusal {
+                    return Err(GitError::Unavailable(refusal.to_owned()));
+                }
+                Ok(route)
             }
             (None, Access::Write) if self.settings.auto_create => {
                 self.create(context).await.map_err(|failure| match failure {
@@ -324,7 +328,7 @@ mod tests {
         let scratch = ScratchDatabase::create(None).await.unwrap();
         let db = scratch.database();
         trued_db::testing::query(db, "ALTER TABLE mirrors RENAME TO away").execute().await.unwrap();
-        let error = mirrors::write_refusal(db, RepositoryId(1)).await.unwrap_err();
+        let error = pushes::blockers(db, RepositoryId(1)).await.unwrap_err();
         assert!(matches!(database_error(RepositoryId(1), &error), GitError::Failed(_)));
         scratch.close().await;
     }

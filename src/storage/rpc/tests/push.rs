@@ -158,6 +158,7 @@ async fn push_grants_are_scoped_to_each_call() {
         rebuild: false,
         incremental: false,
         last_in_sync: None,
+        keep: Vec::new(),
     };
     let (control, _progress) = call_control(Duration::from_secs(20));
     agents

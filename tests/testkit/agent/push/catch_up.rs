@@ -41,6 +41,7 @@ pub(super) async fn handle_catch_up(
                     loose: 0,
                     indexed: true,
                     unpacked_bytes: ByteSize::ZERO,
+                    old_packs: 0,
                     base: None,
                 },
                 refs_changed: 1,

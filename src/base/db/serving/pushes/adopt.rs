@@ -27,7 +27,9 @@ pub async fn request_adoption(
             FROM clock
            WHERE true
               ON CONFLICT (repository_id) DO UPDATE
-             SET fileserver_id = excluded.fileserver_id, requested_at = excluded.requested_at",
+             SET fileserver_id = excluded.fileserver_id,
+                 backup_point = NULL,
+                 requested_at = excluded.requested_at",
     )
     .bind(repository)
     .bind(from)
@@ -45,7 +47,7 @@ pub async fn pending_adoption(
         r"/* pushes::pending_adoption */
           SELECT fileserver_id
             FROM adoptions
-           WHERE repository_id = $1",
+           WHERE repository_id = $1 AND fileserver_id IS NOT NULL",
     )
     .bind(repository)
     .optional_scalar()
@@ -201,21 +203,7 @@ async fn try_adopt(db: &Database, adoption: &Adoption<'_>) -> Result<bool> {
 /// Writes an adoption. The caller has locked the repository and checked that it is unchanged.
 pub(crate) async fn make_authoritative(tx: &mut Tx, adoption: &Adoption<'_>) -> Result<()> {
     let Adoption { repository, next_version_number, from, checksum, matching, by, .. } = adoption;
-    tx.query(
-        r"/* pushes::abort_for_adoption */
-          UPDATE pushes
-             SET state = 'aborted',
-                 closed_at = (SELECT now FROM clock),
-                 recovered_by = $2,
-                 undecided = NULL
-           WHERE repository_id = $1 AND state = 'open'",
-    )
-    .bind(repository)
-    .bind(by)
-    .execute()
-    .await?;
-
-    close_batched(tx, *repository, ClosedState::Aborted, Some(by)).await?;
+    abort_open_push(tx, *repository, by).await?;
     tx.query(DELETE_ADOPTION).bind(repository).execute().await?;
 
     tx.query(DELETE_REPLICAS_AHEAD).bind(repository).execute().await?;
@@ -243,4 +231,23 @@ pub(crate) async fn make_authoritative(tx: &mut Tx, adoption: &Adoption<'_>) -> 
         false,
     )
     .await
+}
+
+pub(super) async fn abort_open_push(tx: &mut Tx, repository: RepositoryId, by: &str) -> Result<()> {
+    tx.query(
+        r"/* pushes::abort_for_adoption */
+          UPDATE pushes
+             SET state = 'aborted',
+                 closed_at = (SELECT now FROM clock),
+                 recovered_by = $2,
+                 undecided = NULL
+           WHERE repository_id = $1 AND state = 'open'",
+    )
+    .bind(repository)
+    .bind(by)
+    .execute()
+    .await?;
+
+    close_batched(tx, repository, ClosedState::Aborted, Some(by)).await?;
+    Ok(())
 }

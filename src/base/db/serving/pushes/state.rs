@@ -5,6 +5,8 @@ use std::time::Duration;
 use trued_model::fleet::Repository;
 use trued_model::grant::Endpoint;
 use trued_model::id::RepositoryId;
+use trued_model::record::UNRECORDED_REFUSAL;
+use trued_model::recovery_hold::{READ_ONLY_MESSAGE, RecoveryHold};
 use trued_model::sql::{AgentKeys, EngineRow};
 use trued_model::storage_limit::GrowthRefusal;
 use trued_model::{MAX_LEASE_DURATION, Millis, Timestamp};
@@ -18,7 +20,7 @@ use crate::{Database, Result};
 const STATE: &str = r"/* pushes::state */
     SELECT p.id, p.name, p.object_format, p.bytes, p.replication_factor, p.voter_count, p.version,
            p.checksum, p.checksum_key, p.push_epoch, p.repair_epoch, p.write_lock_until,
-           p.removed_at, p.next_router,
+           p.record_version, p.removed_at, p.next_router,
            COALESCE(p.write_lock_reason, '') AS lock_reason,
            COALESCE(p.write_lock_until - (SELECT now FROM clock), 0) AS lock_ms,
            COALESCE(p.write_barrier_until - (SELECT now FROM clock), 0) AS barrier_ms,
@@ -30,6 +32,7 @@ const STATE: &str = r"/* pushes::state */
                      JOIN replicas a ON a.repository_id = $1 AND a.fileserver_id = l.fileserver_id
                     WHERE l.repository_id = $1 AND l.version > p.version)
              OR COALESCE(u.undecided, '') LIKE 'DATABASE_BEHIND%' AS is_database_behind,
+           (SELECT recovery_hold FROM fleet_settings WHERE id = 1) AS recovery_hold,
            EXISTS (SELECT 1 FROM route_leases) AS has_route_leases,
            (SELECT version FROM branch_rules WHERE id = 1) AS rules_version,
            u.id AS push_id, u.epoch, u.undecided,
@@ -75,6 +78,8 @@ pub struct PushBlockers {
     /// Whether a replica has pushes that the database lacks. The replicas that match the database
     /// are then stale, and must not be read.
     pub is_database_behind: bool,
+    /// Why it is read-only until the fleet's policy or its own record is recovered.
+    pub recovery_refusal: Option<&'static str>,
 }
 
 /// An active write lock, which rejects pushes.
@@ -155,6 +160,13 @@ fn blockers_from_row(row: &impl EngineRow) -> sqlx::Result<PushBlockers> {
     let paused = !barrier_left.is_zero() && barrier_left < 2 * barrier::LIFETIME;
     let is_reserved = !turn_left.is_zero() && turn_left <= turn::LIFETIME;
     let growth_refusal: Option<String> = row.read("growth_refusal")?;
+    let hold: Option<RecoveryHold> = row.read("recovery_hold")?;
+    let record_version: i64 = row.read("record_version")?;
+    let recovery_refusal = if hold == Some(RecoveryHold::Policy) {
+        Some(READ_ONLY_MESSAGE)
+    } else {
+        (record_version == 0).then_some(UNRECORDED_REFUSAL)
+    };
     Ok(PushBlockers {
         lock: (!lock.remaining.is_zero()).then_some(lock),
         paused,
@@ -163,6 +175,7 @@ fn blockers_from_row(row: &impl EngineRow) -> sqlx::Result<PushBlockers> {
         upstream: row.read("upstream")?,
         growth_refusal: growth_refusal.as_deref().map(GrowthRefusal::new),
         is_database_behind: row.read("is_database_behind")?,
+        recovery_refusal,
     })
 }
 

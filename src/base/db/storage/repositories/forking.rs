@@ -4,7 +4,7 @@
 //! retry, a first push or an import of the same name gets another ID, and never sees the objects of
 //! a fork that failed. The name is taken only by the transaction that finishes the fork.
 //!
-//! Only its coordinator or an operator abandons a fork. Age proves nothing: a restored database
+//! Only its coordinator or an admin abandons a fork. Age proves nothing: a restored database
 //! shows an acknowledged fork exactly as it shows one that a crash interrupted.
 
 use std::collections::BTreeMap;
@@ -96,8 +96,8 @@ pub async fn begin(
         r"/* forking::begin */
           INSERT INTO imports
                  (id, name, fork_name, object_format, replication_factor, bytes, fileserver_ids,
-                  labels, fork_source_id, fork_source_version, created_at)
-          SELECT $1, $2, $3, $4, $5, $6, $7, $8, $9, $10, now
+                  labels, fork_source_id, fork_source_version, created_at, active_at)
+          SELECT $1, $2, $3, $4, $5, $6, $7, $8, $9, $10, now, now
             FROM clock",
     )
     .bind(id)
@@ -138,6 +138,7 @@ pub struct ForkReplica {
 #[derive(Debug, Clone, Copy)]
 pub struct WrittenFork<'a> {
     pub id: RepositoryId,
+    pub name: &'a str,
     pub source: RepositoryId,
     /// The version of the source that the refs were read at.
     pub source_version: i64,
@@ -193,13 +194,13 @@ async fn try_finish(db: &dyn Transactional, fork: &WrittenFork<'_>) -> Result<Fo
             r"/* forking::end */
               DELETE FROM imports
                WHERE id = $1 AND fork_name IS NOT NULL
-              RETURNING id, fork_name AS name, object_format, replication_factor, bytes,
-                        fileserver_ids, labels",
+              RETURNING id, name, object_format, replication_factor, bytes, fileserver_ids, labels",
         )
         .bind(fork.id)
         .fetch_optional()
         .await?;
     let plan = plan.ok_or_else(|| import_not_found(fork.id))?;
+    let plan = Import { name: fork.name.to_owned(), ..plan };
     if !is_name_available(&mut tx, &plan.name).await? {
         return Ok(ForkOutcome::NameTaken);
     }

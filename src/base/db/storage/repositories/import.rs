@@ -13,12 +13,14 @@ use trued_model::fleet::{ObjectFormat, Repository, quorum};
 use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::labels::{LabelChange, Labels};
 use trued_model::placement::NewRepository;
+use trued_model::record::RepositoryRecord;
 use trued_model::sql::EngineRow;
 
 use super::check_replication_factor;
 use crate::engine::transaction::{Transactional, Tx, retry_conflicts};
 use crate::repository_lock::lock;
 use crate::route_leases::RouteChange;
+use crate::storage::records;
 use crate::{Database, DatabaseError, Result, webhook_events};
 
 /// An import in progress.
@@ -73,11 +75,13 @@ pub async fn plan_import(
         preferred: std::collections::BTreeSet::new(),
         shared_bytes: ByteSize::ZERO,
     };
-    begin_import(db, &repository, fileservers).await
+    begin_import(db, &repository, fileservers, None).await
 }
 
 /// Records and returns an import with a new ID. If an import of this name is in progress, returns
 /// that. It gains the labels if it has the same object format, and is otherwise unchanged.
+///
+/// A restored repository gets its `former_id` instead, unless this fleet has used that.
 ///
 /// # Errors
 /// Fails if a repository has this name or the replication factor is out of range.
@@ -85,6 +89,7 @@ pub async fn begin_import(
     db: &Database,
     repository: &NewRepository,
     fileservers: &[FileserverId],
+    former_id: Option<RepositoryId>,
 ) -> Result<Import> {
     let NewRepository { object_format, replication_factor, bytes, .. } = *repository;
     let name = repository.name.as_str();
@@ -111,12 +116,17 @@ pub async fn begin_import(
     }
 
     ensure_name_unused(&mut tx, name).await?;
+    let id = match former_id {
+        // A higher ID could still be allocated.
+        Some(former) if (1..id.0).contains(&former.0) && !is_used(&mut tx, former).await? => former,
+        _ => id,
+    };
     tx.query(
         r"/* repositories::plan_import */
           INSERT INTO imports
                  (id, name, object_format, replication_factor, bytes, fileserver_ids, labels,
-                  created_at)
-          SELECT $1, $2, $3, $4, $5, $6, $7, now
+                  created_at, active_at)
+          SELECT $1, $2, $3, $4, $5, $6, $7, now, now
             FROM clock",
     )
     .bind(id)
@@ -139,6 +149,19 @@ pub async fn begin_import(
         fileservers: fileservers.to_vec(),
         labels: repository.labels.clone(),
     })
+}
+
+async fn is_used(tx: &mut Tx, id: RepositoryId) -> Result<bool> {
+    tx.query(
+        r"/* repositories::id_is_used */
+          SELECT EXISTS (SELECT 1 FROM repositories WHERE id = $1)
+              OR EXISTS (SELECT 1 FROM imports WHERE id = $1)
+              OR EXISTS (SELECT 1 FROM tombstones WHERE repository_id = $1)
+              OR EXISTS (SELECT 1 FROM inventory_drift WHERE repository_id = $1)",
+    )
+    .bind(id)
+    .scalar()
+    .await
 }
 
 /// Keeps the import's other labels, because a placement rule may depend on one that the command
@@ -260,19 +283,6 @@ pub(super) fn import_not_found(id: RepositoryId) -> DatabaseError {
     DatabaseError::Rejected(format!("no import of repository {id} is in progress"))
 }
 
-/// Returns the import in progress with this repository ID.
-pub async fn find_import(db: &Database, id: RepositoryId) -> Result<Option<Import>> {
-    db.read(
-        r"/* repositories::import */
-          SELECT id, name, object_format, replication_factor, bytes, fileserver_ids, labels
-            FROM imports
-           WHERE id = $1",
-    )
-    .bind(id)
-    .fetch_optional()
-    .await
-}
-
 /// Abandons an import and leaves a tombstone. The tombstone identifies published replicas as
 /// orphans of the import rather than of a repository that the database lost.
 pub async fn abandon_import(db: &dyn Transactional, id: RepositoryId) -> Result<()> {
@@ -357,7 +367,20 @@ pub async fn finish_import(
     replica_sizes: &[(FileserverId, ByteSize)],
 ) -> Result<Repository> {
     let replica_sizes: BTreeMap<FileserverId, ByteSize> = replica_sizes.iter().copied().collect();
-    retry_conflicts(|| try_finish(db, id, checksum, &replica_sizes)).await
+    retry_conflicts(|| try_finish(db, id, checksum, &replica_sizes, None)).await
+}
+
+/// Like [`finish_import`], and applies `record` in the same transaction, so that a mirror is never
+/// writable. The ID, name, replication factor and labels are those of the import.
+pub async fn finish_restore(
+    db: &dyn Transactional,
+    id: RepositoryId,
+    checksum: &Checksum,
+    replica_sizes: &[(FileserverId, ByteSize)],
+    record: &RepositoryRecord,
+) -> Result<Repository> {
+    let replica_sizes: BTreeMap<FileserverId, ByteSize> = replica_sizes.iter().copied().collect();
+    retry_conflicts(|| try_finish(db, id, checksum, &replica_sizes, Some(record))).await
 }
 
 async fn try_finish(
@@ -365,6 +388,7 @@ async fn try_finish(
     id: RepositoryId,
     checksum: &Checksum,
     replica_sizes: &BTreeMap<FileserverId, ByteSize>,
+    record: Option<&RepositoryRecord>,
 ) -> Result<Repository> {
     let mut tx = RouteChange::begin(db, id).await?;
     let row: Option<Import> = tx
@@ -379,6 +403,16 @@ async fn try_finish(
         .await?;
     let import = row.ok_or_else(|| import_not_found(id))?;
     let created = create(&mut tx, &import, checksum, replica_sizes).await?;
+    if let Some(record) = record {
+        let record = RepositoryRecord {
+            repository: id,
+            version: tx.now().await?.as_millis(),
+            replication_factor: import.replication_factor,
+            labels: import.labels,
+            ..record.clone()
+        };
+        records::apply(&mut tx, &[&record]).await?;
+    }
     tx.commit().await?;
     Ok(created)
 }
@@ -423,6 +457,7 @@ pub(super) async fn create(
     .await?;
     insert_replicas(tx, id, checksum, replica_sizes).await?;
     insert_labels(tx, id, &import.labels).await?;
+    records::outbox::enqueue(tx, &[id]).await?;
     webhook_events::repositories::add_created(tx, id, &import.name).await?;
     lock(tx, id).await?.ok_or_else(|| import_not_found(id))
 }

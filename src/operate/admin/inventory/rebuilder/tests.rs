@@ -1,16 +1,48 @@
 //! Tests of rebuilding a database that is behind the disks.
 
 use super::*;
+use std::collections::BTreeSet;
+use std::sync::LazyLock;
 use trued_db::scratch::ScratchDatabase;
 use trued_db::topology::fileservers;
 use trued_model::ByteSize;
 use trued_model::checksum::Checksum;
-use trued_model::contents::{EpochsResponse, RemovalMarker, StoredReplica};
+use trued_model::contents::{EpochsResponse, StoredReplica};
 use trued_model::fleet::ObjectFormat;
 use trued_model::grant::{Component, Role};
 use trued_model::id::FileserverId;
 use trued_model::key::PublicKey;
+use trued_model::labels::{LabelChange, Labels};
+use trued_model::placement::NewRepository;
+use trued_model::record::RepositoryRecord;
 use trued_model::wire::ReplicaIdentity;
+use trued_runtime::recovery_key::{Purpose, RecoveryKeys};
+
+static KEYS: LazyLock<RecoveryKeys> = LazyLock::new(|| RecoveryKeys::from_secret([1; 32]));
+
+fn trust() -> RecordTrust<'static> {
+    RecordTrust { keys: &KEYS, fleet: "f", allow_unauthenticated: false, accept_unrecorded: false }
+}
+
+fn record(id: i64, name: &str, version: i64) -> RepositoryRecord {
+    RepositoryRecord {
+        repository: RepositoryId(id),
+        version,
+        name: name.to_owned(),
+        replication_factor: 3,
+        labels: LabelChange::parse(&["region=eu"]).unwrap().set,
+        ..RepositoryRecord::default()
+    }
+}
+
+fn sign(keys: &RecoveryKeys, record: &RepositoryRecord) -> String {
+    let identity = RepositoryRecord::signed_identity("f", record.repository);
+    keys.sign(Purpose::RepositoryRecord, &identity, record).unwrap()
+}
+
+fn removal(id: i64, name: &str) -> String {
+    sign(&KEYS, &RepositoryRecord { removed_at_version: Some(1), ..record(id, name, 3) })
+}
 
 /// Returns the checksum that the refs have at `version`.
 const fn checksum(version: u8) -> Checksum {
@@ -57,6 +89,7 @@ fn on_disk(id: i64, name: &str, versions: &[(i64, u8)]) -> Scanned {
             problem: None,
             bytes: ByteSize::new(1),
             epochs: EpochsResponse::default(),
+            record: Some(sign(&KEYS, &record(id, name, 2))),
             removal: None,
         };
         DiskReplica {
@@ -78,7 +111,8 @@ async fn run(
     dry_run: bool,
 ) -> RebuildReport {
     let report = RebuildReport { dry_run, ..RebuildReport::default() };
-    let mut rebuilder = Rebuilder::new(db, unscanned, RepositoryId(0), report);
+    let mut rebuilder =
+        Rebuilder::new(db, trust(), Backups::default(), unscanned, RepositoryId(0), report);
     for scanned in disks {
         rebuilder.apply(std::slice::from_ref(scanned), scanned.0).await.unwrap();
     }
@@ -102,8 +136,7 @@ async fn applies_what_all_replicas_show_and_lists_the_rest() {
     let scratch = database(&["a", "b", "pushed", "reused", "split", "purged"]).await;
     let db = scratch.database();
     let mut removed = on_disk(4, "reused", &UNCHANGED);
-    let changed_at = db.now().await.unwrap() + std::time::Duration::from_secs(1);
-    removed.1[0].stored.removal = Some(RemovalMarker { removed: true, changed_at, version: 1 });
+    removed.1[0].stored.record = Some(removal(4, "reused"));
     let disks = [
         on_disk(1, "b", &UNCHANGED),
         on_disk(2, "a", &UNCHANGED),
@@ -153,6 +186,38 @@ async fn never_merges_two_repositories_that_share_an_id() {
 }
 
 #[tokio::test]
+async fn leaves_a_fork_without_a_record_or_a_push_to_an_adoption() {
+    for (has_record, version, is_left) in [(false, 1, true), (true, 1, false), (false, 2, false)] {
+        let scratch = database(&["source"]).await;
+        let db = scratch.database();
+        let fork = NewRepository {
+            name: "fork".to_owned(),
+            object_format: ObjectFormat::Sha1,
+            replication_factor: 3,
+            bytes: ByteSize::new(1),
+            labels: Labels::default(),
+            parent_id: None,
+            preferred: BTreeSet::new(),
+            shared_bytes: ByteSize::ZERO,
+        };
+        let on = [1, 2, 3].map(FileserverId);
+        let begun = repositories::forking::begin(db, RepositoryId(1), 1, &fork, &on).await;
+        let id = begun.unwrap().unwrap();
+        let mut scanned = on_disk(id.0, "fork", &on.map(|on| (on.0, version)));
+        for disk in &mut scanned.1 {
+            disk.stored.record.take_if(|_| !has_record);
+        }
+
+        let report = run(db, &[scanned], Unscanned::default(), false).await;
+        let adopt = format!("trued repo adopt {id} --reason interrupted");
+        assert_eq!(commands(&report).contains(&adopt.as_str()), is_left, "{report:#?}");
+        assert_eq!(unfinished::find(db, id).await.unwrap().is_some(), is_left);
+        assert_eq!(repositories::by_id(db, id).await.unwrap().is_none(), is_left);
+        scratch.close().await;
+    }
+}
+
+#[tokio::test]
 async fn waits_for_an_unreachable_replica() {
     let scratch = database(&["old"]).await;
     let db = scratch.database();
@@ -169,12 +234,66 @@ async fn keeps_a_rename_and_an_undelete_that_the_disks_lack() {
     let db = scratch.database();
     let id = RepositoryId(1);
     let mut stale = on_disk(1, "old", &UNCHANGED);
-    let changed_at = db.now().await.unwrap();
-    stale.1[0].stored.removal = Some(RemovalMarker { removed: true, changed_at, version: 1 });
+    stale.1[0].stored.record = Some(removal(1, "old"));
     repositories::remove(db, id).await.unwrap();
     repositories::undelete(db, id, "new").await.unwrap();
     let report = run(db, &[stale], Unscanned::default(), false).await;
     assert_eq!(report.unresolved, 0);
     assert_eq!(rows(db).await, ["new v1"]);
     scratch.close().await;
+}
+
+/// Rebuilds a repository whose replicas have these records. Returns the version of its record in
+/// the database, and the suggested commands.
+async fn recover(db: &Database, trust: RecordTrust<'_>, texts: [&str; 3]) -> (Option<i64>, String) {
+    let (id, mut disks) = on_disk(1, "a", &UNCHANGED);
+    for (disk, text) in disks.iter_mut().zip(texts) {
+        disk.stored.record = Some(text.to_owned());
+    }
+    let report = RebuildReport::default();
+    let mut rebuilder = Rebuilder::new(
+        db,
+        trust,
+        Backups::default(),
+        Unscanned::default(),
+        RepositoryId(0),
+        report,
+    );
+    rebuilder.apply(&[(id, disks)], id).await.unwrap();
+    let report = rebuilder.finish().await.unwrap();
+    let record = records::load(db, &[id]).await.unwrap().pop();
+    (record.map(|record| record.version), commands(&report).concat())
+}
+
+#[tokio::test]
+async fn applies_the_newest_authentic_record_or_fails_closed() {
+    let [old, new] = [2, 3].map(|version| sign(&KEYS, &record(1, "a", version)));
+    let forged = sign(&KEYS, &record(1, "a", 9)).replace("\"eu\"", "\"us\"");
+    let stripped = serde_json::to_string(&record(1, "a", 9)).unwrap();
+    let misplaced = sign(&KEYS, &record(2, "a", 9));
+    let rotated = sign(&RecoveryKeys::from_secret([2; 32]), &record(1, "a", 4));
+    let allowing = RecordTrust { allow_unauthenticated: true, ..trust() };
+    let accepting = RecordTrust { accept_unrecorded: true, ..trust() };
+    let applied = |version| (Some(version), String::new());
+    let held = |flag| (None, format!("trued inventory rebuild --{flag}"));
+
+    for known in [&[][..], &["a"]] {
+        let scratch = database(known).await;
+        let db = scratch.database();
+        for bad in [forged.as_str(), &stripped, &misplaced, ""] {
+            assert_eq!(recover(db, trust(), [bad; 3]).await, held("accept-unrecorded"), "{bad}");
+        }
+        assert_eq!(recover(db, allowing, [&forged; 3]).await, held("accept-unrecorded"));
+        for bad in [forged.as_str(), &stripped, &misplaced, &rotated, ""] {
+            assert_eq!(recover(db, allowing, [&old, &new, bad]).await, applied(3), "{bad}");
+        }
+        assert_eq!(recover(db, trust(), [&old; 3]).await, applied(3));
+
+        let texts = [new.as_str(), &rotated, &rotated];
+        assert_eq!(recover(db, accepting, texts).await, held("allow-unauthenticated"));
+        assert_eq!(recover(db, allowing, texts).await, applied(4));
+        let (version, commands) = recover(db, accepting, [&forged; 3]).await;
+        assert!(version > Some(9) && commands.is_empty());
+        scratch.close().await;
+    }
 }

@@ -3,9 +3,12 @@
 use super::{HealthInputs, Problem, summarize_names};
 use std::collections::BTreeMap;
 use trued_db::report::backlog::FAILING_AFTER;
-use trued_model::circuit_breaker::{PARTITIONED, REBUILT, START, name_for_rack, name_for_zone};
+use trued_model::circuit_breaker::{
+    PARTITIONED, REBUILT, RECOVERED, START, name_for_rack, name_for_zone,
+};
 use trued_model::finding::FindingState;
 use trued_model::humanize::format_count;
+use trued_model::recovery_hold::RecoveryHold;
 
 pub(super) fn repository_stuck(inputs: &HealthInputs<'_>) -> Option<Problem> {
     let stuck = inputs.backlog.of(FindingState::Stuck);
@@ -39,18 +42,34 @@ pub(super) fn repair_failing(inputs: &HealthInputs<'_>) -> Option<Problem> {
 }
 
 pub(super) fn goals_unconfirmed(inputs: &HealthInputs<'_>) -> Option<Problem> {
-    let breaker =
-        inputs.breakers.iter().find(|breaker| breaker.tripped && breaker.name == REBUILT)?;
-    Some(Problem::new(
-        format!("{}; placement and deletion are on hold", breaker.reason),
-        "trued apply DIR, or trued apply --builtin if you had no goals of your own",
-    ))
+    let hold = inputs.breakers.iter().filter(|breaker| breaker.tripped).find_map(|breaker| {
+        let hint = match breaker.name.as_str() {
+            REBUILT => {
+                "trued apply DIR (or --builtin) if the policy is lost; otherwise run trued \
+                 inventory rebuild with the recovery key"
+            }
+            RECOVERED if breaker.reason == RecoveryHold::Restore.cause() => {
+                "repeat trued backup restore --all; to give up on the rest, trued goal approve \
+                 --breaker recovered --reason TEXT"
+            }
+            RECOVERED => "trued backlog, then trued goal approve --breaker recovered --reason TEXT",
+            _ => return None,
+        };
+        Some(Problem::new(breaker.reason.clone(), hint))
+    });
+    hold.or_else(|| {
+        let names = summarize_names(inputs.unrecorded.iter().map(String::as_str))?;
+        let message = format!("repositories have lost their labels and settings, such as {names}");
+        let problem = Problem::new(message, "trued inventory rebuild");
+        Some(problem.impact("they refuse writes, and get no new replicas or backups"))
+    })
 }
 
 pub(super) fn circuit_breaker_tripped(inputs: &HealthInputs<'_>) -> Option<Problem> {
     let tripped = || {
         inputs.breakers.iter().filter(|breaker| {
-            breaker.tripped && ![PARTITIONED, REBUILT, START].contains(&breaker.name.as_str())
+            breaker.tripped
+                && ![PARTITIONED, REBUILT, RECOVERED, START].contains(&breaker.name.as_str())
         })
     };
     let names = summarize_names(tripped().map(|breaker| breaker.name.as_str()))?;

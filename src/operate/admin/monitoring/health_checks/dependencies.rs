@@ -4,6 +4,10 @@
 use super::{HealthInputs, Problem, summarize_names};
 use trued_db::access::component_status::dependency_errors::DependencyErrors;
 
+/// The remedy for a key file that lacks the fleet's recovery key.
+pub const MISSING_KEY_HINT: &str = "restore the file from a copy; if there is none, run \
+     `trued init` or `trued up` with --new-recovery-key";
+
 pub(super) fn lfs_store_down(inputs: &HealthInputs<'_>) -> Option<Problem> {
     let message = describe(inputs, "the LFS store", |errors| errors.lfs_store.as_deref())?;
     let problem = Problem::new(message, "restore access to lfs.url; no restart is needed");
@@ -14,6 +18,19 @@ pub(super) fn backup_store_down(inputs: &HealthInputs<'_>) -> Option<Problem> {
     let message = describe(inputs, "the backup store", |errors| errors.backup_store.as_deref())?;
     let problem = Problem::new(message, "restore access to backup.url; no restart is needed");
     Some(problem.impact("these workers write and verify no backups"))
+}
+
+pub(super) fn recovery_key_missing(inputs: &HealthInputs<'_>) -> Option<Problem> {
+    let message = describe(inputs, "the recovery key", |errors| errors.recovery_key.as_deref())?;
+    let impact = "these components write no backups, and save no policy for a recovery";
+    Some(Problem::new(message, MISSING_KEY_HINT).impact(impact))
+}
+
+pub(super) fn backup_store_replaced(inputs: &HealthInputs<'_>) -> Option<Problem> {
+    let message = "the backup store was emptied or replaced, or the recovery key has changed";
+    let hint = "wait until every repository is backed up again; `trued backlog` shows the progress";
+    let problem = Problem::new(message.to_owned(), hint);
+    inputs.backups_await_refill.then(|| problem.impact("some repositories may have no backup"))
 }
 
 pub(super) fn redis_down(inputs: &HealthInputs<'_>) -> Option<Problem> {
@@ -56,16 +73,21 @@ mod tests {
                 lfs_store: None,
                 backup_store: Some("denied".into()),
                 redis: Some("refused".into()),
+                recovery_key: Some("lost".into()),
             },
         ];
         let none = BacklogCounts::default();
         let health = report(&HealthInputs { dependency_errors: &errors, ..facts(&[], &none, &[]) });
         assert_eq!(health.level, HealthLevel::Warning);
-        assert_eq!(health.codes, ["LFS_STORE_DOWN", "BACKUP_STORE_DOWN", "REDIS_DOWN"]);
+        assert_eq!(
+            health.codes,
+            ["LFS_STORE_DOWN", "BACKUP_STORE_DOWN", "RECOVERY_KEY_MISSING", "REDIS_DOWN"]
+        );
         let messages: Vec<_> = health.details.iter().map(|code| code.message.as_str()).collect();
         let expected = [
             "rt-1 cannot use the LFS store: not mounted",
             "wrk-1 cannot use the backup store: denied",
+            "wrk-1 cannot use the recovery key: lost",
             "wrk-1 cannot use Redis: refused",
         ];
         assert_eq!(messages, expected);

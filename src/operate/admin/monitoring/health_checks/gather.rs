@@ -6,10 +6,12 @@ use chrono::DateTime;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use trued_db::report::{self, BacklogCounts, trend};
+use trued_db::storage::repositories::unfinished;
 use trued_db::{Database, Result};
 use trued_model::exception::Exception;
 use trued_model::finding::FindingState;
 use trued_model::goal::{GoalStatus, Severity};
+use trued_model::id::RepositoryId;
 use trued_model::{ByteSize, Timestamp};
 use trued_revisions::Definitions;
 use trued_revisions::pacing::Pacing;
@@ -81,6 +83,13 @@ pub(crate) async fn lost_lfs_examples(
         return Ok(Vec::new());
     };
     trued_db::storage::lfs::reported_repositories(db, &status.goal, MAX_NAMES).await
+}
+
+/// Describes the oldest interrupted forks and imports.
+pub(crate) async fn interrupted_creations(db: &Database) -> Result<Vec<String>> {
+    const MAX_COUNTED: i64 = 1_000;
+    let found = unfinished::interrupted(db, RepositoryId(0), MAX_COUNTED).await?;
+    Ok(found.iter().map(ToString::to_string).collect())
 }
 
 /// Returns the few owners that are the likeliest cause of a full disk.

@@ -11,7 +11,9 @@ use trued_model::humanize::{format_count, format_number, pluralize};
 
 pub(super) fn no_replica(inputs: &HealthInputs<'_>) -> Option<Problem> {
     let group = &inputs.repositories?.no_replica;
-    let problem = check_group(group, "no healthy replica; no replica will be deleted")?;
+    let problem = check_group(group, "no healthy replica; no replica will be deleted")?.action(
+        "restoring only if no push is lost; otherwise run trued backup restore NAME --in-place",
+    );
     Some(problem.impact(format!("no intact copy of {}", format_examples(group))))
 }
 
@@ -19,7 +21,7 @@ pub(super) fn unavailable(inputs: &HealthInputs<'_>) -> Option<Problem> {
     let counts = inputs.repositories?;
     let problem = check_group(&counts.unavailable, "no reachable, in-sync replica")?
         .impact(format!("reads and pushes fail for {}", format_examples(&counts.unavailable)));
-    // Without an intact replica there is none to wait for, and a salvage may be running.
+    // Without an intact replica there is none to wait for, and a restore may be running.
     if counts.no_replica.count > 0 {
         return Some(problem);
     }
@@ -82,6 +84,22 @@ pub(super) fn database_behind(inputs: &HealthInputs<'_>) -> Option<Problem> {
 }
 
 pub(super) fn unknown_repository(inputs: &HealthInputs<'_>) -> Option<Problem> {
+    let Some(names) = summarize_names(inputs.interrupted.iter().map(String::as_str)) else {
+        return unknown_replicas(inputs);
+    };
+    let message = format!("interrupted and kept: {names}");
+    // Unknown replicas suggest a rollback, whose remedy must come first.
+    if let Some(mut problem) = unknown_replicas(inputs) {
+        problem.message = format!("{}; {message}", problem.message);
+        return Some(problem);
+    }
+    Some(Problem::new(
+        message,
+        "keep a fork with trued repo adopt ID, repeat an import, or run trued repo abandon ID",
+    ))
+}
+
+fn unknown_replicas(inputs: &HealthInputs<'_>) -> Option<Problem> {
     let names = summarize_names(inputs.unknown_replicas.iter().map(|(name, _)| name.as_str()))?;
     let replicas: i64 = inputs.unknown_replicas.iter().map(|(_, replicas)| replicas).sum();
     let verb = if replicas == 1 { "exists" } else { "exist" };

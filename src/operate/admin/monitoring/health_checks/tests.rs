@@ -251,6 +251,18 @@ fn failing_pushes_are_reported_above_threshold() {
 }
 
 #[test]
+fn interrupted_fork_is_named_with_or_without_unknown_replicas() {
+    let backlog = BacklogCounts::default();
+    let interrupted = &["fork a (ID 7)".to_owned()];
+    for unknown_replicas in [&[][..], &[("fs-1".to_owned(), 2)]] {
+        let health =
+            report(&HealthInputs { unknown_replicas, interrupted, ..facts(&[], &backlog, &[]) });
+        assert_eq!(health.codes, ["UNKNOWN_REPOSITORY"]);
+        assert!(health.details[0].message.ends_with("interrupted and kept: fork a (ID 7)"));
+    }
+}
+
+#[test]
 fn unknown_replicas_raise_warning() {
     let empty_backlog = BacklogCounts::default();
     let unknown = [("fs-1".to_owned(), 2), ("fs-2".to_owned(), 1)];

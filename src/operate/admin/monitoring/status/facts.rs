@@ -16,6 +16,7 @@ use trued_db::report::BacklogCounts;
 use trued_db::report::rows::RepositoryCounts;
 use trued_db::serving::pushes::{self, RecentPushCounts};
 use trued_db::storage::inventory;
+use trued_db::storage::records;
 use trued_db::topology::drains::{self, Drain};
 use trued_model::Timestamp;
 use trued_model::circuit_breaker::CircuitBreaker;
@@ -78,6 +79,8 @@ pub(super) struct RepositoryFacts {
     pub(super) repositories: Option<RepositoryCounts>,
     /// Per fileserver, the number of replicas of unknown repositories.
     pub(super) unknown: Vec<(String, i64)>,
+    pub(super) interrupted: Vec<String>,
+    pub(super) unrecorded: Vec<String>,
     /// Repositories with a replica that is ahead of the database.
     pub(super) ahead: Vec<String>,
     pub(super) recent_pushes: RecentPushCounts,
@@ -95,6 +98,8 @@ impl RepositoryFacts {
         Ok(Self {
             repositories: admin.snapshot.repository_counts(db).await?,
             unknown: inventory::count_unknown(db).await?,
+            interrupted: gather::interrupted_creations(db).await?,
+            unrecorded: records::unrecorded(db).await?,
             ahead: pushes::repositories_ahead_of_database(db).await?,
             recent_pushes: pushes::recent_counts(db, now - PUSH_FAILURE_WINDOW).await?,
             failures: request_failures::since(db, now - FAILURE_REPORT_WINDOW).await?,

@@ -20,7 +20,8 @@ const REASON: &str = "because";
 /// Non-`GET` routes that change nothing: they check, preview, compare or trigger an early
 /// evaluation. An LFS upload only adds content, and is part of an import or restore that is
 /// audited. Forks and imports need agents, so `tests/it/commands.rs` checks their entries.
-const UNAUDITED_ROUTES: [&str; 11] = [
+const UNAUDITED_ROUTES: [&str; 12] = [
+    "/imports/{id}/adopt",
     "/inventory/verify",
     "/repositories/{name}/import",
     "/repositories/{name}/forks",
@@ -152,11 +153,15 @@ async fn change_repositories(checker: &mut AuditChecker) {
     let text = "-- summary: C.\n-- repair: scrub\n\
                 SELECT repository_id, fileserver_id FROM replicas WHERE scrubbed_at = 0;\n";
     let purging = text.replace("repair: scrub", "repair: purge-unreachable");
-    let goals = [checker.fixture.parse("checked", text), checker.fixture.parse("pruned", &purging)];
+    let restoring = text.replace("repair: scrub", "repair: restore").replace(", fileserver_id", "");
+    let goals = [("checked", text), ("pruned", &purging), ("restored", &restoring)]
+        .map(|(name, text)| checker.fixture.parse(name, text));
     let admin = &mut checker.fixture.api.admin;
     admin.definitions = fixed_goals(&goals.each_ref());
     trued_db::storage::backups::publish_store(&admin.db, Some("/backups")).await.unwrap();
     checker.change("POST", "/repositories/{name}/backup", "a", json!({ "reason": REASON })).await;
+    let payload = json!({ "point": "1/1-v1", "reason": REASON });
+    checker.change("POST", "/repositories/{name}/restore-in-place", "a", payload).await;
     checker.change("POST", "/repositories/{name}/scrub", "a", json!({ "reason": REASON })).await;
     let payload = json!({ "reason": REASON });
     checker.change("POST", "/repositories/{name}/purge-unreachable", "a", payload).await;
@@ -226,8 +231,14 @@ async fn change_mirrors(checker: &mut AuditChecker) {
 }
 
 async fn change_imports(checker: &mut AuditChecker) {
-    let id = checker.fixture.begin_import("e").await.id.to_string();
-    checker.change("POST", "/imports/{id}/abandon", &id, json!({})).await;
+    let id = checker.fixture.begin_import("e").await.id;
+    let db = &checker.fixture.api.admin.db;
+    // No agent would respond.
+    trued_db::storage::repositories::replan_import(db, id, &[]).await.unwrap();
+    trued_db::reconcile::recovery_hold::begin_restore(db).await.unwrap();
+    checker.change("POST", "/restore/finish", "", json!({})).await;
+    let payload = json!({ "reason": REASON });
+    checker.change("POST", "/imports/{id}/abandon", &id.to_string(), payload).await;
 }
 
 async fn change_goals(checker: &mut AuditChecker) {
@@ -356,6 +367,8 @@ async fn every_mutating_route_is_audited() {
     change_goals(&mut checker).await;
     change_backlog(&mut checker).await;
     change_components_and_tokens(&mut checker).await;
+    // This needs a fleet without repositories, so `policy_recovery` checks its entry.
+    checker.covered.insert(("POST", "/policy/restore"));
     let routes = routes();
     let changes = routes
         .iter()

@@ -6,7 +6,7 @@ use crate::failure::Exit;
 use crate::output;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use serde::Serialize;
-use trued_backup::{BackupError, ListedPoint, PointId, RepositoryBackup};
+use trued_backup::{BackupError, ListedPoint, PointId};
 use trued_model::id::RepositoryId;
 use trued_model::{ByteSize, Timestamp};
 
@@ -18,7 +18,7 @@ const CONCURRENT_READS: usize = 16;
 struct Row {
     fleet: String,
     repository_id: RepositoryId,
-    /// The name at that point, or `None` if the manifest is unreadable.
+    /// The name at that point, or the latest known one if its manifest is unusable.
     name: Option<String>,
     removed: bool,
     point: PointId,
@@ -35,38 +35,37 @@ enum PointState {
     Incremental,
     Incomplete,
     Corrupt,
+    /// Unsigned, or signed with a key that this command lacks.
+    Unauthenticated,
 }
 
 impl PointState {
-    /// Returns the state of a point whose manifest, if it has one, is readable.
-    fn of_intact(point: ListedPoint) -> Self {
-        if !point.complete {
-            Self::Incomplete
-        } else if point.id.chain == point.id.created_at {
-            Self::Full
-        } else {
-            Self::Incremental
-        }
-    }
-
-    /// A point that is still being written has no manifest, which is not corruption.
-    const fn of_unreadable(point: ListedPoint) -> Self {
-        if point.complete { Self::Corrupt } else { Self::Incomplete }
-    }
-
     const fn as_str(self) -> &'static str {
         match self {
             Self::Full => "full",
             Self::Incremental => "incremental",
             Self::Incomplete => "incomplete",
             Self::Corrupt => "corrupt",
+            Self::Unauthenticated => "unauthenticated",
         }
     }
 }
 
 impl Row {
-    fn new(history: &History, point: ListedPoint, name: Option<String>, state: PointState) -> Self {
-        Self {
+    async fn read(history: &History, point: ListedPoint) -> Result<Self, BackupError> {
+        let mut name = history.name.clone();
+        let state = match history.backup.manifest(point.id).await {
+            Ok(manifest) => {
+                name = Some(manifest.info.name);
+                if manifest.parent.is_some() { PointState::Incremental } else { PointState::Full }
+            }
+            // A point that is still being written has no manifest.
+            Err(BackupError::Corrupt { .. }) if !point.complete => PointState::Incomplete,
+            Err(BackupError::Corrupt { .. }) => PointState::Corrupt,
+            Err(BackupError::Unauthentic { .. }) => PointState::Unauthenticated,
+            Err(error) => return Err(error),
+        };
+        Ok(Self {
             fleet: history.backup.fleet.clone(),
             repository_id: history.backup.id,
             name,
@@ -75,7 +74,7 @@ impl Row {
             created_at: point.id.created_at,
             bytes: point.bytes,
             state,
-        }
+        })
     }
 }
 
@@ -92,19 +91,15 @@ pub(super) async fn repositories(
         let remaining = limit.saturating_sub(total);
         total += ids.len();
 
-        let read = |id| {
-            History::read(RepositoryBackup::new(source.store.clone(), fleet, id), Timestamp::MAX)
+        let read = |id| async move {
+            match History::read(source.backup(fleet, id), Timestamp::MAX).await? {
+                Some(history) => Row::read(&history, history.newest).await.map(Some),
+                None => Ok(None),
+            }
         };
-        let mut histories = stream::iter(ids).take(remaining).map(read).buffered(CONCURRENT_READS);
-        while let Some(history) = histories.try_next().await? {
-            let Some(history) = history else { continue };
-            let newest = history.newest;
-            let state = if history.corrupt {
-                PointState::of_unreadable(newest)
-            } else {
-                PointState::of_intact(newest)
-            };
-            rows.push(Row::new(&history, newest, history.name.clone(), state));
+        let mut newest = stream::iter(ids).take(remaining).map(read).buffered(CONCURRENT_READS);
+        while let Some(row) = newest.try_next().await? {
+            rows.extend(row);
         }
     }
 
@@ -123,12 +118,7 @@ pub(super) async fn points(
     let mut rows = Vec::new();
     for history in source.find(name, Timestamp::MAX).await? {
         for &point in &history.points {
-            let (name_at_point, state) = match history.backup.manifest(point.id).await {
-                Ok(manifest) => (Some(manifest.info.name), PointState::of_intact(point)),
-                Err(BackupError::Corrupt { .. }) => (None, PointState::of_unreadable(point)),
-                Err(error) => return Err(error.into()),
-            };
-            rows.push(Row::new(&history, point, name_at_point, state));
+            rows.push(Row::read(&history, point).await?);
         }
     }
     if rows.is_empty() {
@@ -159,6 +149,13 @@ fn print(global: &GlobalArgs, rows: &[Row]) -> anyhow::Result<Exit> {
         output::table(&columns, rows.iter().map(cells))
     })?;
 
-    let has_corruption = rows.iter().any(|row| row.state == PointState::Corrupt);
-    Ok(if has_corruption { Exit::Failed } else { Exit::Done })
+    let has = |state| rows.iter().any(|row| row.state == state);
+    if has(PointState::Unauthenticated) {
+        eprintln!(
+            "some points are unsigned or signed with another key; set recovery.key_file, or pass \
+             --allow-unauthenticated if you trust the store"
+        );
+        return Ok(Exit::Failed);
+    }
+    Ok(if has(PointState::Corrupt) { Exit::Failed } else { Exit::Done })
 }

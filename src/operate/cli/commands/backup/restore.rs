@@ -1,5 +1,9 @@
 //! `trued backup restore`. Each repository is assembled and verified locally, imported with its
-//! labels, and given its LFS objects. Every step can be repeated, so a rerun resumes.
+//! record, and given its LFS objects. A fleet's policy comes first. Every step can be repeated, so
+//! a rerun resumes.
+
+mod fleet;
+mod parents;
 
 use super::{BackupSourceArgs, History, LIST_HINT, Source};
 use crate::args::{
@@ -12,18 +16,22 @@ use crate::{lfs, output, settings};
 use anyhow::{Context as _, bail};
 use clap::Args;
 use futures::{StreamExt as _, stream};
+use parents::Parents;
 use serde::Serialize;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tempfile::TempDir;
 use trued_api_types::{
-    CompareQuery, CompareRefs, GetRepository, GetStatus, LabelRepositories, LabelRequest,
-    ListRepositories, MAX_PAGE_SIZE, RepositoryDetails, RepositoryList, RepositoryQuery,
+    CompareQuery, CompareRefs, GetPurgeProgress, GetRepository, GetStatus, LabelRepositories,
+    LabelRequest, ListRepositories, MAX_PAGE_SIZE, RepositoryDetails, RepositoryList,
+    RepositoryQuery,
 };
 use trued_backup::{BackupError, ListedPoint, Manifest, PointId, PointLfs, RepositoryBackup};
 use trued_git::Git;
 use trued_model::Timestamp;
+use trued_model::fleet::Availability;
 use trued_model::id::RepositoryId;
+use trued_model::record::RepositoryRecord;
 use trued_object_store::lfs::{LfsObject, LfsOid};
 
 #[derive(Debug, Args)]
@@ -32,9 +40,16 @@ pub struct RestoreArgs {
     /// Current or former repository name.
     #[arg(value_name = "NAME", required_unless_present = "all")]
     pub repository: Option<String>,
-    /// Restore all repositories of a fleet.
+    /// Restore a fleet's policy, and then all its repositories. Requires an admin.
     #[arg(long, conflicts_with_all = ["repository", "name", "id", "point"])]
     pub all: bool,
+    /// Replace the refs of the existing repository, and list the pushes that are lost.
+    #[arg(long, conflicts_with_all = ["all", "name", "id", "fleet", "replicas", "fall_back"])]
+    #[arg(conflicts_with_all = ["include_removed", "skip_damaged_lfs"])]
+    pub in_place: bool,
+    /// With --all, keep the policy in force instead of restoring the one in the backup.
+    #[arg(long, conflicts_with = "repository")]
+    pub keep_policy: bool,
     #[command(flatten)]
     pub source: BackupSourceArgs,
     /// Repository ID in the backup, if several repositories have had the name.
@@ -82,7 +97,7 @@ enum Outcome {
     Restored,
     /// A dry run found an intact point.
     Verified,
-    /// It already had the point's refs.
+    /// It already had the point's refs, or has changed since an earlier run restored it.
     Exists,
     /// Some of its LFS objects are not in the backup, or are damaged there.
     Partial,
@@ -130,6 +145,11 @@ struct Restorer<'a> {
     removed_names: BTreeSet<String>,
     /// The repositories in the store's name index. Read only for `--all`.
     indexed: BTreeSet<RepositoryId>,
+    /// Whether this fleet takes the place of the one that wrote the backups.
+    replaces_fleet: bool,
+    /// The ID of the running fleet.
+    own_fleet: String,
+    parents: Parents,
 }
 
 /// A verified point and the local repository that contains it.
@@ -150,12 +170,18 @@ pub(super) async fn run(global: &GlobalArgs, args: &RestoreArgs) -> anyhow::Resu
         source,
         removed_names: removed_names(&client, args).await?,
         indexed: BTreeSet::new(),
+        replaces_fleet: false,
+        own_fleet: client.call(GetStatus).await?.fleet_id,
+        parents: Parents::default(),
         importer: LocalImporter::new(client.clone(), git_memory)?,
         client,
         git: Git::find(git_home.path())?.with_memory_limit(git_memory),
         until: args.point.map(|point| point.created_at).or(args.at).unwrap_or(Timestamp::MAX),
     };
     let Selection { fleet, ids } = restorer.select().await?;
+    if restorer.replaces_fleet && !args.keep_policy {
+        restorer.restore_policy(&fleet).await?;
+    }
     restore_all(global, &restorer, &fleet, ids).await
 }
 
@@ -166,21 +192,30 @@ async fn restore_all(
     fleet: &str,
     ids: Vec<RepositoryId>,
 ) -> anyhow::Result<Exit> {
-    let pending = stream::iter(ids).map(|id| Box::pin(restorer.restore_and_report(fleet, id)));
+    let count = ids.len();
+    let pending = stream::iter(ids).map(|id| {
+        restorer.parents.start(id);
+        Box::pin(async move { (id, restorer.restore_and_report(fleet, id).await) })
+    });
     let mut pending = pending.buffer_unordered(restorer.args.jobs.into());
     let mut reports = Vec::new();
     let mut total = 0_u64;
     let mut failed = 0_u64;
+    let mut is_complete = true;
     let mut nothing_matches = true;
-    while let Some(report) = pending.next().await {
-        let Some(report) = report? else { continue };
+    while let Some((id, report)) = pending.next().await {
+        let report = report?;
+        let has_failed = report.as_ref().is_some_and(|report| report.outcome == Outcome::Failed);
+        restorer.parents.end(id, has_failed);
+        let Some(report) = report else { continue };
         total += 1;
         nothing_matches &= report.too_early;
+        is_complete &= !has_failed;
 
-        let id = report.repository_id;
         let name = report.name.clone().unwrap_or_else(|| format!("repository {id}"));
         let outcome = format!("{:?}", report.outcome).to_lowercase();
-        let line = format!("{outcome} {name}: {}", report.message);
+        let progress = if count > 1 { format!(" [{total}/{count}]") } else { String::new() };
+        let line = format!("{outcome} {name}: {}{progress}", report.message);
         if matches!(report.outcome, Outcome::Failed | Outcome::Partial) {
             failed += 1;
             eprintln!("{}", output::escape_control_chars(&line));
@@ -192,12 +227,17 @@ async fn restore_all(
         }
     }
 
-    if nothing_matches {
+    if total == 0 && restorer.replaces_fleet {
+        eprintln!("warning: the backups of fleet {fleet} contain no repository");
+    } else if nothing_matches {
         return Err(restorer.source.not_found("any repository").into());
     }
     if global.output != OutputFormat::Table {
         let value = serde_json::json!({ "fleet": fleet, "restores": reports });
         output::print_value(global.output, &value, String::new)?;
+    }
+    if restorer.replaces_fleet && is_complete && !restorer.args.change.dry_run {
+        restorer.finish().await?;
     }
     if failed > 0 {
         eprintln!("{failed} of {total} were not fully restored");
@@ -223,6 +263,17 @@ async fn removed_names(client: &ApiClient, args: &RestoreArgs) -> anyhow::Result
     };
     let removed: RepositoryList = pages::collect(usize::MAX, fetch).await?;
     Ok(removed.repositories.into_iter().map(|repository| repository.name).collect())
+}
+
+/// Returns the newest record. One that is not authentic loses its mirror's credentials, because
+/// its URL may have been altered.
+async fn read_record(backup: &RepositoryBackup) -> Result<Option<RepositoryRecord>, BackupError> {
+    match backup.clone().allowing_unauthenticated(false).record().await {
+        Err(error) if error.is_unusable() => {
+            Ok(backup.record().await?.and_then(RepositoryRecord::distrusted))
+        }
+        read => read,
+    }
 }
 
 /// Chooses the repository that `name` stands for, among those of one fleet that have had it.
@@ -298,10 +349,13 @@ impl Restorer<'_> {
             source.fleets.retain(|fleet| found.iter().any(|other| other.backup.fleet == *fleet));
             let holder = holder_of(name, found).ok_or_else(|| source.not_found(name))?;
             chosen = Some(holder.backup.id);
-        } else if source.fleets.len() > 1 {
+        } else {
             // The new fleet may already be writing its own backups to this store.
-            let status = self.client.call(GetStatus).await?;
-            source.fleets.retain(|fleet| *fleet != status.fleet_id);
+            let own = &self.own_fleet;
+            self.replaces_fleet = source.fleets.iter().any(|fleet| fleet != own);
+            if self.replaces_fleet {
+                source.fleets.retain(|fleet| fleet != own);
+            }
         }
 
         let fleet = match source.fleets.as_slice() {
@@ -331,7 +385,9 @@ impl Restorer<'_> {
     async fn later_history(&self, backup: &RepositoryBackup) -> anyhow::Result<Option<History>> {
         let later = History::read(backup.clone(), Timestamp::MAX).await?;
         if later.is_none()
-            && (self.indexed.contains(&backup.id) || backup.has_lfs_objects().await?)
+            && (self.indexed.contains(&backup.id)
+                || backup.has_lfs_objects().await?
+                || backup.record().await?.is_some())
             && !backup.is_removed().await?
         {
             let path = format!("{}/{}", backup.fleet, backup.id);
@@ -351,7 +407,7 @@ impl Restorer<'_> {
         fleet: &str,
         id: RepositoryId,
     ) -> anyhow::Result<Option<Report>> {
-        let backup = RepositoryBackup::new(self.source.store.clone(), fleet, id);
+        let backup = self.source.backup(fleet, id);
         let mut name = self.args.name.clone().or_else(|| self.args.repository.clone());
         let mut too_early = false;
         let result = match History::read(backup.clone(), self.until).await {
@@ -365,10 +421,18 @@ impl Restorer<'_> {
                 }
                 Err(error) => Err(error),
             },
-            Ok(Some(history)) => {
-                name = name.or_else(|| history.name.clone());
-                self.restore(&history, name.as_deref()).await
-            }
+            Ok(Some(history)) => match read_record(&backup).await {
+                Ok(record) => {
+                    let newest = record.as_ref().filter(|_| self.args.at.is_none());
+                    name = name.or_else(|| newest.map(|record| record.name.clone()));
+                    name = name.or_else(|| history.name.clone());
+                    self.restore(&history, record, name.as_deref()).await
+                }
+                Err(error) => {
+                    name = name.or(history.name);
+                    Err(error.into())
+                }
+            },
             Err(error) => Err(error.into()),
         };
 
@@ -384,7 +448,12 @@ impl Restorer<'_> {
         Ok(Some(Report { repository_id: id, name, outcome, message, too_early }))
     }
 
-    async fn restore(&self, history: &History, name: Option<&str>) -> anyhow::Result<Conclusion> {
+    async fn restore(
+        &self,
+        history: &History,
+        record: Option<RepositoryRecord>,
+        name: Option<&str>,
+    ) -> anyhow::Result<Conclusion> {
         let args = self.args;
         let backup = &history.backup;
         let skip_removed = || Conclusion {
@@ -397,6 +466,7 @@ impl Restorer<'_> {
 
         let name = name.context("none of its backup points is complete and intact")?;
         if args.all
+            && history.name.as_deref() == Some(name)
             && let Some(holder) = holder_of(name, self.source.find(name, self.until).await?)
             && holder.backup.id != backup.id
         {
@@ -405,15 +475,17 @@ impl Restorer<'_> {
             bail!("repository {holder} took its name; restore it alone, with --id {id} and --name");
         }
 
-        let existing = match self.client.call(GetRepository::new(name)).await {
-            Ok(existing) => Some(existing),
-            // The client reports `not-found` as a usage error.
-            Err(error) if exit_code_of(&error) == Exit::Usage => None,
-            Err(error) => return Err(error),
+        let earlier = self.counterpart(record.as_ref().filter(|_| self.replaces_fleet)).await?;
+        let is_rerun = earlier.is_some();
+        let existing = if is_rerun { earlier } else { self.look_up(name).await? };
+        let is_removed_here = match &existing {
+            Some(existing) => existing.removed_at.is_some(),
+            None => self.removed_names.contains(name),
         };
-        if existing.is_none() && self.removed_names.contains(name) {
+        if is_removed_here {
             return Ok(skip_removed());
         }
+        let name = existing.as_ref().map_or(name, |existing| &existing.name);
 
         // A rerun does not download the repositories that it has already imported.
         let assembled = if existing.is_none() || args.fall_back || !history.newest.complete {
@@ -423,17 +495,25 @@ impl Restorer<'_> {
         };
         let point = assembled.as_ref().map_or(history.newest.id, |assembled| assembled.point);
         let manifest = backup.manifest(point).await?;
+        let mut record = Box::pin(self.record_for(history, name, record, &manifest)).await?;
         let outcome = match assembled.as_ref().filter(|_| existing.is_none()) {
             None => {
-                self.check_same_refs(backup, &manifest, name).await?;
+                // Clients push and mirrors pull while other repositories still wait.
+                let is_in_use = existing.as_ref().is_some_and(|existing| {
+                    existing.version > 1 && existing.availability != Some(Availability::Unavailable)
+                });
+                if !(is_rerun && is_in_use) {
+                    self.check_same_refs(backup, &manifest, name).await?;
+                }
                 Outcome::Exists
             }
             Some(Assembled { directory, .. }) => {
-                let replicas = args.replicas.unwrap_or(manifest.info.replication_factor);
+                self.check_purge(backup.id, &record, point).await?;
+                if let Some(parent) = record.parent {
+                    record.parent = Box::pin(self.resolve_parent(backup, parent)).await?;
+                }
                 let path = directory.path();
-                let labels = &manifest.info.labels;
-                Box::pin(self.importer.import(path, name, Some(replicas), labels, &args.change))
-                    .await?;
+                Box::pin(self.importer.import(path, &record, args.replicas, &args.change)).await?;
                 if args.change.dry_run { Outcome::Verified } else { Outcome::Restored }
             }
         };
@@ -446,13 +526,129 @@ impl Restorer<'_> {
         }
         if !args.change.dry_run {
             objects.retain(|(object, _)| !lost.contains(&object.oid));
-            let completed =
-                self.complete(backup, manifest, name, existing.as_ref(), &objects).await;
+            let unlabelled = existing.as_ref().filter(|_| !is_rerun);
+            let completed = self.complete(backup, record, unlabelled, &objects).await;
             completed.context("its refs are restored, but its labels or LFS objects are not")?;
         }
 
         let damage = assembled.and_then(|assembled| assembled.damage);
         Ok(conclude(outcome, backup.id, point, damage.as_deref(), &lost))
+    }
+
+    async fn look_up(&self, name_or_id: &str) -> anyhow::Result<Option<RepositoryDetails>> {
+        match self.client.call(GetRepository::new(name_or_id)).await {
+            Ok(existing) => Ok(Some(existing)),
+            // The client reports `not-found` as a usage error.
+            Err(error) if exit_code_of(&error) == Exit::Usage => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Finds the repository that a record describes. It may have been renamed, or restored under
+    /// another ID.
+    async fn counterpart(
+        &self,
+        record: Option<&RepositoryRecord>,
+    ) -> anyhow::Result<Option<RepositoryDetails>> {
+        let Some(record) = record else { return Ok(None) };
+        for key in [&record.repository.to_string(), &record.name] {
+            let found = self.look_up(key).await?;
+            if found.as_ref().is_some_and(|found| found.created_at == Some(record.created_at)) {
+                return Ok(found);
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns the ID that the parent of `fork` has in this fleet.
+    async fn resolve_parent(
+        &self,
+        fork: &RepositoryBackup,
+        parent: RepositoryId,
+    ) -> anyhow::Result<Option<RepositoryId>> {
+        if parent < fork.id {
+            self.parents.wait_for(parent).await?;
+        }
+        if self.look_up(&parent.to_string()).await?.is_some() {
+            return Ok(Some(parent));
+        }
+        let record = match self.source.backup(&fork.fleet, parent).record().await {
+            Err(error) if error.is_unusable() => None,
+            read => read?,
+        };
+        Ok(match self.counterpart(record.as_ref()).await? {
+            Some(found) => Some(found.id),
+            // The server refuses a missing parent if a strict rule reads it.
+            None => self.args.name.is_none().then_some(parent),
+        })
+    }
+
+    /// Returns the record to import as `name`. Older backups have only what the manifest says.
+    async fn record_for(
+        &self,
+        history: &History,
+        name: &str,
+        stored: Option<RepositoryRecord>,
+        manifest: &Manifest,
+    ) -> anyhow::Result<RepositoryRecord> {
+        let stored_name = stored.as_ref().map(|record| &record.name).or(history.name.as_ref());
+        let is_copy = !self.args.all && stored_name.is_none_or(|stored| stored != name);
+        let now = trued_runtime::clock::now();
+        let mut record = stored.unwrap_or_else(|| RepositoryRecord {
+            repository: manifest.repository,
+            version: now.as_millis(),
+            created_at: now,
+            replication_factor: manifest.info.replication_factor,
+            labels: manifest.info.labels.clone(),
+            ..RepositoryRecord::default()
+        });
+        let mut keeps_id = self.replaces_fleet;
+        if history.backup.fleet == self.own_fleet {
+            match self.look_up(&history.backup.id.to_string()).await? {
+                // Its latest changes may not have reached the store. The stored labels stay,
+                // because a recovered database may lack some that a rule depends on.
+                Some(original) => record.labels.0.extend(original.labels.0),
+                // Under a new ID, nothing would ever update or expire the forgotten backup.
+                None => keeps_id = !is_copy && !history.removed,
+            }
+        }
+        if !keeps_id {
+            record.repository = RepositoryId(0);
+        }
+        // A copy must not take over the original's redirects, nor pull over the restored refs.
+        if is_copy {
+            record.created_at = now;
+            record.former_names.clear();
+            record.mirror = None;
+        }
+        record.former_names.remove(name);
+        name.clone_into(&mut record.name);
+        Ok(record)
+    }
+
+    /// Refuses a point whose refs may reach purged objects, unless the operator has chosen it.
+    async fn check_purge(
+        &self,
+        id: RepositoryId,
+        record: &RepositoryRecord,
+        point: PointId,
+    ) -> anyhow::Result<()> {
+        // The running fleet may know of a purge that has not reached the store.
+        let is_purged_here = match self.client.call(GetPurgeProgress::new(id.to_string())).await {
+            Ok(purge) => point.created_at < purge.requested_at,
+            Err(error) if exit_code_of(&error) == Exit::Usage => false,
+            Err(error) => return Err(error),
+        };
+        let is_recorded = record.prune.as_ref().is_some_and(|prune| point.version < prune.version);
+        if !is_purged_here && !is_recorded {
+            return Ok(());
+        }
+        let risk = format!("point {point} predates a purge, and may contain what was purged");
+        if self.args.point.is_none() && self.args.at.is_none() {
+            bail!("{risk}; restore it alone with --point, rewrite its history and purge it again");
+        }
+        eprintln!("warning: {}: {risk}", output::escape_control_chars(&record.name));
+        Ok(())
     }
 
     /// Assembles the newest point. If it is damaged, finds the newest intact one, and returns that
@@ -478,8 +674,10 @@ impl Restorer<'_> {
             }
 
             if let Err(error) = checked {
-                let BackupError::Corrupt { point: corrupt_point, .. } = error else {
-                    return Err(error.into());
+                let corrupt_point = match error {
+                    BackupError::Corrupt { point, .. } => point,
+                    BackupError::Unauthentic { .. } => point,
+                    other => return Err(other.into()),
                 };
                 damage.get_or_insert_with(|| format!("{error}{hint}"));
                 corrupt = Some(corrupt_point);
@@ -519,12 +717,12 @@ impl Restorer<'_> {
     async fn complete(
         &self,
         backup: &RepositoryBackup,
-        manifest: Manifest,
-        name: &str,
+        record: RepositoryRecord,
         existing: Option<&RepositoryDetails>,
         objects: &[(LfsObject, PointId)],
     ) -> anyhow::Result<()> {
-        let mut set = manifest.info.labels;
+        let name = record.name.as_str();
+        let mut set = record.labels;
         set.0.retain(|key, _| existing.is_some_and(|found| !found.labels.0.contains_key(key)));
         if !set.is_empty() {
             let request = LabelRequest {

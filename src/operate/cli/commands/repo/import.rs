@@ -38,6 +38,7 @@ use trued_model::attempt::SMALL_REPOSITORY;
 use trued_model::fleet::ObjectFormat;
 use trued_model::humanize::format_count;
 use trued_model::labels::{LabelChange, Labels};
+use trued_model::record::RepositoryRecord;
 use trued_upstream::lfs::find_pointers;
 use trued_upstream::{Upstream, UpstreamUrl};
 
@@ -107,7 +108,8 @@ struct ImportSession<'a> {
     labels: &'a Labels,
     change: &'a ChangeArgs,
     skip_lfs: bool,
-    is_restore: bool,
+    /// For a restore, the repository's record as JSON.
+    record: Option<Vec<u8>>,
 }
 
 /// Imports local repositories for a restore.
@@ -122,26 +124,25 @@ impl LocalImporter {
         Ok(Self { client, git })
     }
 
-    /// Imports one repository as `name`, without its LFS objects. Prints only progress.
+    /// Imports one repository, without its LFS objects. Prints only progress.
     pub(crate) async fn import(
         &self,
         path: &Path,
-        name: &str,
+        record: &RepositoryRecord,
         replicas: Option<u32>,
-        labels: &Labels,
         change: &ChangeArgs,
     ) -> anyhow::Result<()> {
         let Self { client, git } = self;
         let session = ImportSession {
             client,
             git,
-            replicas,
-            labels,
+            replicas: replicas.or(Some(record.replication_factor)),
+            labels: &record.labels,
             change,
             skip_lfs: true,
-            is_restore: true,
+            record: Some(serde_json::to_vec(record)?),
         };
-        session.import_path(path, name, None).await?;
+        session.import_path(path, &record.name, None).await?;
         Ok(())
     }
 }
@@ -182,7 +183,7 @@ async fn import_all(
         labels: &labels,
         change: &args.change,
         skip_lfs: args.skip_lfs,
-        is_restore: false,
+        record: None,
     };
     let access = if urls.is_empty() { None } else { Some(RemoteAccess::new(global, args, git)?) };
     let collisions = find::name_collisions(&named);
@@ -361,6 +362,7 @@ fn import_query(
         bytes: ByteSize::ZERO,
         replication_factor,
         labels: (!labels.is_empty()).then(|| labels.join(",")),
+        record: None,
         ignore_storage_limit: false,
         avoid: None,
         reason: change.reason.clone(),
@@ -474,7 +476,8 @@ impl ImportSession<'_> {
 
         let query = ImportQuery {
             bytes: source.bytes(),
-            ignore_storage_limit: self.is_restore,
+            record: self.record.as_ref().map(Vec::len),
+            ignore_storage_limit: self.record.is_some(),
             ..import_query(content, self.replicas, self.labels, self.change)
         };
         let result = self.send(name, source, content, &query).await?;
@@ -504,10 +507,12 @@ impl ImportSession<'_> {
         query: &ImportQuery,
     ) -> anyhow::Result<ImportResult> {
         let operation = || ImportRepository::new(name);
+        let record = self.record.as_deref().unwrap_or_default();
         // Report a refusal before git has spent long on a large pack.
         if query.dry_run || source.bytes() > SMALL_REPOSITORY {
             let dry_run = ImportQuery { dry_run: true, ..query.clone() };
-            let preview = self.client.upload(operation(), &dry_run, Body::empty()).await?;
+            let preview =
+                self.client.upload(operation(), &dry_run, Body::from(record.to_vec())).await?;
             if query.dry_run {
                 return Ok(preview);
             }
@@ -516,7 +521,7 @@ impl ImportSession<'_> {
         let progress = &ImportProgress::new(name, source.bytes());
         let send = |query| async move {
             let call = |body| self.client.upload(operation(), &query, body);
-            stream::upload(source, content, progress, call).await
+            stream::upload(source, record, content, progress, call).await
         };
         repeat_while_replanned(name, query.clone(), send).await
     }
@@ -543,7 +548,7 @@ impl ImportSession<'_> {
             reason: self.change.reason.clone(),
         };
         let call = |body| self.client.upload(PopulateRepository::new(name), &query, body);
-        Box::pin(stream::upload(source, content, &progress, call)).await?;
+        Box::pin(stream::upload(source, &[], content, &progress, call)).await?;
         progress.finish();
 
         let repository = self.client.call(GetRepository::new(name)).await?;

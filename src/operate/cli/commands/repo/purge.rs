@@ -134,7 +134,7 @@ fn render(name: &str, progress: &PurgeProgress) -> String {
         lines.push(format!("  unfinished forks that may hold the objects: {}", ids.join(", ")));
         lines.push(
             "  if the database was restored or failed over, run `trued inventory rebuild` first; \
-             then abandon those that remain with POST /api/v1/imports/ID/abandon"
+             then run `trued repo abandon ID` for those that remain"
                 .to_owned(),
         );
     }

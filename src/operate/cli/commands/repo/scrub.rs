@@ -94,12 +94,11 @@ fn scrub_results(history: &SubjectReport, requested_at: Timestamp) -> Option<Scr
         .attempts
         .iter()
         .any(|attempt| attempt.step == "scrub" && attempt.finished_at.is_none());
-    // Without an in-sync replica, a resync is a salvage, and waiting for its retries rarely helps.
+    // Waiting for the retries of a restore rarely helps.
     let salvage_failed = healthy.is_empty()
         && unfinished.iter().all(|replica| !replica.in_sync)
         && history.attempts.iter().any(|attempt| {
-            attempt.step == "resync"
-                && attempt.source.is_none()
+            attempt.step == "restore"
                 && attempt.state == AttemptState::Failed
                 && attempt.finished_at >= Some(requested_at)
         });

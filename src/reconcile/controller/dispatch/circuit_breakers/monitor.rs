@@ -40,12 +40,14 @@ impl BreakerMonitor {
             }
         }
 
+        let lost = trued_db::topology::drains::lost(db).await?;
         let reachability = shared.reachability();
         let input = BreakerInput {
             reachability: reachability.as_ref(),
             observed_at: clock::now(),
-            awaits_goals: trued_db::policy::fleet_settings::awaits_goals(db).await?,
+            recovery_hold: trued_db::reconcile::recovery_hold::current(db).await?,
             fileservers,
+            lost: &lost,
             rack_grace_period: shared.settings.fleet.rack_grace,
             last_evaluated: &last_evaluated,
             now: db.now().await?,

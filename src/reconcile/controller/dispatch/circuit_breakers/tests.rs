@@ -97,7 +97,8 @@ fn input<'a>(
     BreakerInput {
         reachability: Some(reachability),
         observed_at: now,
-        awaits_goals: false,
+        lost: &[],
+        recovery_hold: None,
         fileservers,
         rack_grace_period: Duration::from_hours(1),
         last_evaluated: &NONE,
@@ -185,6 +186,16 @@ fn losing_the_largest_of_three_zones_is_no_partition_and_does_not_delay_startup(
     let restarted = Reachability { responded: ids(7..=10), ..losing(6) };
     assert!(names(&checks(&input(&restarted, &all, at(1)), &[])).is_empty());
     assert_eq!(names(&checks(&input(&losing(8), &all, at(1)), &[])), [PARTITIONED]);
+}
+
+#[test]
+fn fileservers_that_were_declared_lost_are_no_partition() {
+    let all = fleet(4, 0);
+    let reachability = with_unreachable(all_responded(4), &[(1, 0), (2, 0), (3, 0)]);
+    let silent = input(&reachability, &all, at(1));
+    assert_eq!(names(&checks(&silent, &[])), [PARTITIONED]);
+    let lost = [1, 2, 3].map(FileserverId);
+    assert!(checks(&BreakerInput { lost: &lost, ..silent }, &[]).is_empty());
 }
 
 #[test]
@@ -278,7 +289,8 @@ fn rebuilt_breaker_trips_at_once_and_resets_when_goals_are_applied() {
     let reachability = all_responded(4);
     let servers = fleet(4, 0);
     let applied = input(&reachability, &servers, at(1));
-    assert_eq!(names(&checks(&BreakerInput { awaits_goals: true, ..applied }, &[])), [REBUILT]);
+    let held = BreakerInput { recovery_hold: Some(RecoveryHold::Policy), ..applied };
+    assert_eq!(names(&checks(&held, &[])), [REBUILT]);
     let changes = checks(&applied, &[tripped(REBUILT)]);
     let after = circuit_breaker::next_state(REBUILT, Some(tripped(REBUILT)), &changes[0].1);
     assert!(after.unwrap().is_reset());
@@ -292,14 +304,25 @@ fn rebuilt_breaker_allows_only_repairs_that_keep_data_safe() {
     };
     let finding = under_replicated(1, 1);
     let last = Finding { priority_class: PriorityClass::LastReplica, ..finding.clone() };
-    for step in [Step::Resync, Step::RecoverPush, Step::Verify, Step::BackUp] {
+    for step in [Step::Resync, Step::RecoverPush, Step::Verify] {
         assert!(!is_held(&finding, step), "{step}");
     }
     for step in [Step::Remove, Step::Purge, Step::ExpireBackups, Step::SetReplication, Step::Exec] {
         assert!(is_held(&finding, step) && is_held(&last, step), "{step}");
     }
-    assert!(is_held(&finding, Step::Replicate) && is_held(&finding, Step::Move));
-    assert!(!is_held(&last, Step::Replicate));
+    for step in [Step::Replicate, Step::Move, Step::Resume, Step::BackUp, Step::PullMirror] {
+        assert!(is_held(&finding, step) && is_held(&last, step), "{step}");
+    }
+}
+
+#[test]
+fn recovered_breaker_holds_only_repairs_that_may_delete() {
+    let view = view(fleet(4, 0), &[1, 2]);
+    let finding = under_replicated(1, 1);
+    for &step in Step::ALL {
+        let breaker = blocking_breaker(&finding, Some(step), &view, &[tripped(RECOVERED)]);
+        assert_eq!(breaker.is_some(), step.may_delete(), "{step}");
+    }
 }
 
 #[test]

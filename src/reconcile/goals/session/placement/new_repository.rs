@@ -10,6 +10,7 @@ use trued_model::Timestamp;
 use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::placement::{NewRepository, Shift};
 use trued_model::published::owner_of;
+use trued_model::recovery_hold::Location;
 
 use super::trial;
 use crate::session::statement::{MAX_FLEET_ROWS, Snapshot, Statement};
@@ -58,9 +59,10 @@ pub(super) async fn forbidden<S: Snapshot>(
     snapshot: &mut S,
     rule: &Goal,
     repository: &NewRepository,
+    location: Option<&Location>,
     now: Timestamp,
 ) -> Result<BTreeSet<FileserverId>, S::Error> {
-    let placed_on = |ids: &BTreeSet<_>| statement(rule, repository, ids, now, S::ENGINE);
+    let placed_on = |ids: &BTreeSet<_>| statement(rule, repository, location, ids, now, S::ENGINE);
     if !rule.is_relational() {
         return read_ids(snapshot, rule, &placed_on(&BTreeSet::new())?).await;
     }
@@ -87,6 +89,7 @@ async fn read_ids<S: Snapshot>(
 fn statement(
     rule: &Goal,
     repository: &NewRepository,
+    location: Option<&Location>,
     fileservers: &BTreeSet<FileserverId>,
     now: Timestamp,
     engine: SqlEngine,
@@ -143,12 +146,40 @@ fn statement(
         statement = statement.replace_view("repository_labels", &labels);
     }
 
+    if let Some(location) = location {
+        statement = assume_location(statement, location, schema);
+    }
+
     // With DISTINCT, SQLite would read the union of all repositories in full.
     let distinct = if rule.is_relational() { "" } else { "DISTINCT" };
     Ok(statement.wrap(
         &format!("SELECT {distinct} CAST(fileserver_id AS BIGINT) AS fileserver_id FROM"),
         &format!("WHERE repository_id = {}", ID.0),
     ))
+}
+
+/// Fills in the labels and zones that fileservers lack.
+fn assume_location(mut statement: Statement, location: &Location, schema: &str) -> Statement {
+    let mut labels = format!("SELECT fileserver_id, key, value FROM {schema}fileserver_labels");
+    for (key, value) in &location.labels.0 {
+        let key = bind(&mut statement, key);
+        let value = bind(&mut statement, value);
+        let _ = write!(
+            labels,
+            r" UNION ALL
+              SELECT id, {key}, {value}
+                FROM fileservers
+               WHERE id NOT IN (SELECT fileserver_id
+                                  FROM {schema}fileserver_labels
+                                 WHERE key = {key})"
+        );
+    }
+    if let Some(zone) = &location.zone {
+        let zone = bind(&mut statement, zone);
+        let racks = format!("SELECT id, name, COALESCE(zone, {zone}) AS zone FROM {schema}racks");
+        statement = statement.replace_view("racks", &racks);
+    }
+    statement.replace_view("fileserver_labels", &labels)
 }
 
 /// Returns the prefix that names a real table inside the expression that replaces it. SQLite takes

@@ -208,3 +208,14 @@ fn failing_strict_rule_permits_only_what_it_is_known_to_allow() {
     assert_eq!(additions_with(&[3]), ["4"]);
     assert_eq!(additions_with(&[3, 4]), ["cannot check destinations against goal eu: timed out"]);
 }
+
+#[test]
+fn restore_never_uses_a_replica_that_a_strict_rule_forbids() {
+    let finding = finding(1, Step::Restore, Subject::Repository(ID));
+    for allowed in [3, 8] {
+        let mut fleet = eight_fileservers();
+        let forbidden: Vec<i64> = (1..=8).filter(|id| *id != allowed).collect();
+        fleet.rule_results.entry(ID).or_default().push(strict_rule("eu", &forbidden));
+        assert_eq!(outcomes(&fleet, &finding, &repair(Step::Restore)), [allowed.to_string()]);
+    }
+}

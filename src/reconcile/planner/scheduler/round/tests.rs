@@ -154,7 +154,7 @@ fn describes_decisions() {
     replicas-match replica:2:3: resync on fs-03 from fs-02
     replicas-match replica:6:1: fileserver fs-01 is unreachable (until 11000)
     replicas-verified replica:1:2: another attempt is running on this repository (until 6000)
-    replicas-suffice repository:3: stuck: unrecoverable: no replica has the authoritative checksum; nothing will be removed (until 61000)
+    replicas-suffice repository:3: no reachable replica has the authoritative checksum (until 16000)
     replicas-verified replica:99:1: no fileserver is eligible for the replica: 1 no longer storing this replica (until 16000)
     replicas-suffice repository:4: needs 4.8 KiB, only 500 B available (until 61000)
     replicas-suffice repository:7: backing off after an attempt (until 9000)

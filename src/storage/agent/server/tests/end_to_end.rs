@@ -127,6 +127,28 @@ async fn run_operation<T: serde::de::DeserializeOwned>(
 }
 
 #[tokio::test]
+async fn import_waits_for_the_upload_of_a_killed_client_to_end() {
+    let fleet = AgentPair::start().await;
+    let import = grant(Role::Controller, Action::Import, Some(ID), "alpha");
+    let path = format!("/v1/repositories/{ID}/import/pack?object_format=sha1");
+    let stalled = futures::stream::pending::<std::io::Result<Vec<u8>>>();
+    let killed =
+        fleet.alpha.call(Method::PUT, &path, &import).body(reqwest::Body::wrap_stream(stalled));
+    let staged = fleet.root.path().join(format!("alpha/staging/{ID}-import.git"));
+    let mut repeated = Box::pin(fleet.import());
+    let overlap = async {
+        wait_for("the upload has begun", secs(20), async || staged.exists().then_some(())).await;
+        assert!(tokio::time::timeout(secs(1), &mut repeated).await.is_err());
+    };
+    tokio::select! {
+        response = killed.send() => panic!("{response:?}"),
+        () = overlap => {}
+    }
+    repeated.await;
+    fleet.stop().await;
+}
+
+#[tokio::test]
 async fn drains_body_of_rejected_import() {
     let fleet = AgentPair::start().await;
     fleet.import().await;
@@ -192,6 +214,7 @@ async fn detects_and_repairs_corrupt_replica() {
         rebuild: false,
         incremental: false,
         last_in_sync: None,
+        keep: Vec::new(),
     };
     let repaired: CopyResponse =
         run_operation(&fleet.beta, "resync", &fleet.to_beta(Action::Repair, 4), &request).await;
@@ -335,6 +358,7 @@ async fn failed_read_triggers_full_check() {
         rebuild: true,
         incremental: false,
         last_in_sync: None,
+        keep: Vec::new(),
     };
     let repaired: CopyResponse =
         run_operation(&fleet.beta, "resync", &fleet.to_beta(Action::Repair, 6), &request).await;
@@ -354,6 +378,7 @@ async fn resync_accepts_only_a_source_with_a_listed_key() {
         rebuild: false,
         incremental: false,
         last_in_sync: None,
+        keep: Vec::new(),
     };
     let expecting = |names: &[&str], epoch| {
         let keys = names.iter().copied().map(public_key).collect();

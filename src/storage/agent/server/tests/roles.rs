@@ -16,13 +16,14 @@ const ROUTES: &str = "\
     PUT /v1/trusted-keys configure
     PUT /v1/quota-overrides configure
     PUT /v1/readiness configure
-    GET /v1/branch-rules observe
-    PUT /v1/branch-rules configure
-    PUT /v1/repositories/{id}/removal configure
+    GET /v1/description observe
+    PUT /v1/description configure
+    PUT /v1/records configure
     POST /v1/repositories/{id}/checksum verify
     POST /v1/repositories/{id}/verify verify
     POST /v1/repositories/{id}/scrub verify
     POST /v1/repositories/{id}/salvage repair
+    PUT /v1/repositories/{id}/salvage/pack repair
     POST /v1/repositories/{id}/resync repair
     POST /v1/repositories/{id}/replicate repair
     POST /v1/repositories/{id}/quarantine repair
@@ -43,6 +44,7 @@ const ROUTES: &str = "\
     POST /v1/repositories/{id}/fence recover-push
     POST /v1/repositories/{id}/catch-up recover-push
     GET /v1/repositories/{id}/refs read
+    GET /v1/repositories/{id}/readable-refs read
     POST /v1/repositories/{id}/refs read
     GET /v1/repositories/{id}/version read
     GET /v1/repositories/{id}/small-replica read

@@ -68,9 +68,14 @@ async fn replicas(format: ObjectFormat) -> (Origin, [TestFileserver; 3]) {
     (origin, all)
 }
 
-async fn salvage(
+async fn salvage(origin: &Origin, all: &[TestFileserver; 3]) -> Result<CopyResponse, RpcError> {
+    salvage_with_backup(origin, all, Vec::new()).await
+}
+
+async fn salvage_with_backup(
     origin: &Origin,
     [local, second, third]: &[TestFileserver; 3],
+    backup_refs: Vec<u8>,
 ) -> Result<CopyResponse, RpcError> {
     let refs = storage::RefSnapshot::read(&origin.path, origin.format).unwrap();
     let request = SalvageRequest {
@@ -79,6 +84,8 @@ async fn salvage(
         fence: 0,
         bytes_per_second: 0,
         source_grants: Vec::new(),
+        uses_backup: !backup_refs.is_empty(),
+        backup_refs: backup_refs.into(),
     };
     storage::salvage(
         &local.store,
@@ -162,6 +169,68 @@ async fn salvage_regenerates_an_index_that_is_corrupt_everywhere() {
         edit(&pack_file(replica, "idx"), |bytes| bytes[1100] ^= 1);
     }
     assert_salvaged(&origin, &all).await;
+}
+
+async fn upload(to: &TestFileserver, format: ObjectFormat, pack: &[u8]) -> Result<(), RpcError> {
+    storage::add_backup_pack(&to.store, ID, format, pack, &operation_context()).await.map(drop)
+}
+
+fn listing(origin: &Origin) -> Vec<u8> {
+    storage::RefSnapshot::read(&origin.path, origin.format).unwrap().to_text()
+}
+
+fn all_objects(replica: &TestFileserver) -> String {
+    let listed = git(&replica.path(), &["cat-file", "--batch-all-objects", "--batch-check"], b"");
+    String::from_utf8(listed).unwrap()
+}
+
+#[tokio::test]
+async fn salvage_without_replicas_takes_only_the_reachable_objects_of_a_backup() {
+    let (origin, all) = replicas(Sha256).await;
+    let purged = origin.commit("secret", None);
+    origin.set_ref("refs/heads/leak", &purged);
+    upload(&all[0], Sha256, &origin.pack()).await.unwrap();
+    assert_eq!(upload(&all[0], Sha256, b"PACK").await.unwrap_err().code, RpcErrorCode::BadRequest);
+    origin.git(&["update-ref", "-d", "refs/heads/leak"], b"");
+    commit_revision(&origin, 4);
+    let thin = ["pack-objects", "-q", "--revs", "--thin", "--stdout"];
+    upload(&all[0], Sha256, &git(&origin.path, &thin, b"main\n^main~\n")).await.unwrap();
+    for replica in &all {
+        fs::remove_dir_all(replica.path()).unwrap();
+    }
+
+    salvage_with_backup(&origin, &all, listing(&origin)).await.unwrap();
+    assert_eq!(all[0].scrub().await.problem, None);
+    assert_eq!(ref_snapshot(&all[0].path()), ref_snapshot(&origin.path));
+    assert!(!all_objects(&all[0]).contains(&purged) && all[0].staging_is_empty());
+
+    let empty = Origin::empty(Sha256);
+    fs::remove_dir_all(all[0].path()).unwrap();
+    salvage_with_backup(&empty, &all, listing(&empty)).await.unwrap();
+
+    fs::remove_dir_all(all[0].path()).unwrap();
+    crate::identity::write(&all[0].store.layout.identity(ID), &identity(Sha256, 2)).unwrap();
+    let error = salvage_with_backup(&empty, &all, listing(&empty)).await.unwrap_err();
+    assert_eq!(error.code, RpcErrorCode::DatabaseBehind);
+}
+
+#[tokio::test]
+async fn salvage_takes_a_lost_ref_and_blob_from_an_older_backup_and_keeps_what_undo_needs() {
+    let (origin, all) = replicas(Sha1).await;
+    let older = Origin::new(Sha1);
+    let blob = origin.git(&["rev-parse", "old:file"], b"");
+    let deleted = git(&all[1].path(), &["commit-tree", "-mx", "-p", "main", "main^{tree}"], b"");
+    for replica in &all {
+        let (offset, _) = entries(replica).into_iter().find(|(_, oid)| *oid == blob).unwrap();
+        edit(&pack_file(replica, "pack"), |bytes| bytes[offset + 4] ^= 1);
+        git(&replica.path(), &["update-ref", "-d", "refs/heads/old"], b"");
+    }
+
+    upload(&all[0], Sha1, &older.pack()).await.unwrap();
+    salvage_with_backup(&origin, &all, listing(&older)).await.unwrap();
+    assert_eq!(all[0].scrub().await.problem, None);
+    assert_eq!(ref_snapshot(&all[0].path()), ref_snapshot(&origin.path));
+    assert!(all_objects(&all[0]).contains(String::from_utf8(deleted).unwrap().trim()));
 }
 
 #[tokio::test]

@@ -89,6 +89,7 @@ impl Family {
             rebuild: false,
             incremental: false,
             last_in_sync: None,
+            keep: Vec::new(),
         };
         let source = self.source.source();
         let work = operation_context();
@@ -270,6 +271,8 @@ async fn salvaged_forks_share_one_new_base_and_keep_their_own_objects() {
             fence: 0,
             bytes_per_second: 0,
             source_grants: Vec::new(),
+            backup_refs: bytes::Bytes::new(),
+            uses_backup: false,
         };
         let work = operation_context();
         let salvaged = storage::salvage(store, &sources, &request, &work).boxed_local().await;

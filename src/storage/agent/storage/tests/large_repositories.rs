@@ -146,6 +146,7 @@ fn request(source: &TestFileserver, last_in_sync: Checksum) -> ResyncRequest {
         rebuild: false,
         incremental: false,
         last_in_sync: Some(last_in_sync),
+        keep: Vec::new(),
     }
 }
 

@@ -346,10 +346,31 @@ async fn skips_repack_while_replaced_packs_are_in_use() {
     let unindexed = before.iter().find(|pack| !index.contains(&pack.replace(".pack", ".idx")));
     assert_eq!(unindexed, None, "the multi-pack index should cover new packs");
     drop(pin);
+    assert_eq!(fileserver.repack().await.pack_stats.old_packs, 0);
     let repacked = fileserver.repack().await;
     assert_eq!(repacked.pack_stats.packs, 2, "{}", repacked.message);
     assert_eq!(repacked.pack_stats.loose, 0, "{}", repacked.message);
     assert!(repacked.pack_stats.indexed, "{}", repacked.message);
+    assert_connected(&fileserver.path());
+}
+
+#[tokio::test]
+async fn old_packs_are_reported_until_a_repack_deletes_them_without_packing_again() {
+    let (_origin, fileserver, _) = fragmented_replica().await;
+    let pin = fileserver.store.pins.read(ID).await;
+    let old_packs = fileserver.repack().await.pack_stats.old_packs;
+    assert!(old_packs > 0);
+    assert_eq!(fileserver.scrub().await.pack_stats.old_packs, old_packs, "the disk records them");
+    let request = trued_model::wire::PruneRequest { keep: Some(Vec::new()) };
+    let pruned = storage::prune(&fileserver.store, ID, &request, &operation_context()).await;
+    assert_eq!(pruned.unwrap_err().code, trued_model::wire::RpcErrorCode::Busy);
+
+    drop(pin);
+    add_branch(&fileserver.path(), "since");
+    let directory = fileserver.path().join("objects/pack");
+    let bitmaps = names(&directory, ".bitmap");
+    assert_eq!(fileserver.repack().await.pack_stats.old_packs, 0);
+    assert!(bitmaps.contains(&names(&directory, ".bitmap")[0]), "the main pack was rewritten");
     assert_connected(&fileserver.path());
 }
 

@@ -106,3 +106,18 @@ async fn incomplete_replica_keeps_its_quarantined_copy() {
     prune(&fileserver, Vec::new()).await.unwrap_err();
     assert!(quarantined.exists());
 }
+
+#[tokio::test]
+async fn a_resync_fetches_only_the_named_unreachable_histories_that_are_complete() {
+    let (one, two) = pair(&Origin::new(Sha1)).await;
+    let source = one.path();
+    let [first, last, purged, expired] =
+        ["first", "last", "purged", "expired"].map(|text| commit(&source, text));
+    let incomplete = output(&source, &["commit-tree", "-mx", "-p", &expired, "main^{tree}"], "");
+    fs::remove_file(source.join("objects").join(&expired[..2]).join(&expired[2..])).unwrap();
+
+    let keep = vec![first.clone(), expired, incomplete.clone(), last.clone()];
+    assert!(!two.resync_keeping(&one, keep).await.unwrap().rebuilt);
+    let found = [first, last, purged, incomplete].map(|object| has_object(&two.path(), &object));
+    assert_eq!(found, [true, true, false, false]);
+}

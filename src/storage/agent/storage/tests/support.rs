@@ -263,6 +263,14 @@ impl TestFileserver {
     }
 
     pub(super) async fn resync_from(&self, from: &Self) -> Result<CopyResponse, RpcError> {
+        self.resync_keeping(from, Vec::new()).await
+    }
+
+    pub(super) async fn resync_keeping(
+        &self,
+        from: &Self,
+        keep: Vec<String>,
+    ) -> Result<CopyResponse, RpcError> {
         let request = ResyncRequest {
             identity: from.identity(),
             fence: None,
@@ -270,6 +278,7 @@ impl TestFileserver {
             rebuild: false,
             incremental: false,
             last_in_sync: None,
+            keep,
         };
         storage::resync(&self.store, ID, &from.source(), &request, &operation_context()).await
     }
@@ -315,6 +324,8 @@ pub(super) async fn pair(origin: &Origin) -> (TestFileserver, TestFileserver) {
 fn routes(state: ServerState) -> axum::Router {
     axum::Router::new()
         .route("/v1/repositories/{id}/refs", get(list_refs))
+        .route("/v1/repositories/{id}/readable-refs", get(list_readable_refs))
+        .route("/v1/repositories/{id}/inspect", post(inspect))
         .route("/v1/repositories/{id}/small-replica", get(small_replica))
         .route("/v1/repositories/{id}/pins", post(pin))
         .route("/v1/repositories/{id}/pins/{pin}", delete(release))
@@ -345,6 +356,17 @@ async fn list_refs(
     check_grant(&headers)?;
     let text = storage::list_refs(&state.store, RepositoryId(id)).await.map_err(reject)?;
     Ok(Response::new(text.into()))
+}
+
+async fn list_readable_refs(State(state): State<ServerState>, At(id): At<i64>) -> HandlerResult {
+    let text = storage::list_readable_refs(&state.store, RepositoryId(id)).await.map_err(reject)?;
+    Ok(Response::new(text.into()))
+}
+
+async fn inspect(State(state): State<ServerState>, At(id): At<i64>, body: Bytes) -> HandlerResult {
+    let request = serde_json::from_slice(&body).unwrap();
+    let found = storage::inspect(&state.store, RepositoryId(id), &request).await.map_err(reject)?;
+    Ok(Response::new(serde_json::to_vec(&found).unwrap().into()))
 }
 
 async fn small_replica(

@@ -293,6 +293,7 @@ async fn existing_replica_blocks_replicate_but_not_rebuild() {
         rebuild: true,
         incremental: false,
         last_in_sync: None,
+        keep: Vec::new(),
     };
     let response =
         storage::resync(&target.store, ID, &source.source(), &request, &operation_context())
@@ -351,6 +352,7 @@ async fn resync_fails_before_fetch_on_full_disk() {
         rebuild: false,
         incremental: false,
         last_in_sync: None,
+        keep: Vec::new(),
     };
     let store_with_capacity = |capacity| {
         let layout = target.store.layout.clone();

@@ -5,14 +5,17 @@ use std::time::Duration;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use trued_db::storage::lfs;
 use trued_db::storage::repositories::forking::ForkReplica;
+use trued_model::client::Client;
 use trued_model::fleet::Fileserver;
+use trued_model::id::RepositoryId;
 use trued_model::lfs::LfsState;
 use trued_model::wire::calls;
 use trued_object_store::StoreError;
-use trued_object_store::lfs::{LfsObject, LfsOid, LfsStore};
-use trued_runtime::memory::Reservation;
+use trued_object_store::lfs::{LfsListing, LfsObject, LfsOid, LfsStore};
+use trued_runtime::memory::{MemoryBudget, Reservation};
 
-use super::{ForkError, PendingFork};
+use super::ForkError;
+use crate::creation::RepositoryCreator;
 
 /// The most LFS objects that a source may have. One transaction records those of the fork.
 const MAX_OBJECTS: usize = 250_000;
@@ -38,16 +41,24 @@ impl From<StoreError> for ForkError {
     }
 }
 
-impl PendingFork<'_> {
-    pub(super) async fn copy_lfs_objects(
+pub(super) struct LfsCopy<'a> {
+    pub(super) creator: &'a RepositoryCreator,
+    pub(super) memory: &'a MemoryBudget,
+    pub(super) client: &'a Client,
+    pub(super) store: Option<&'a LfsStore>,
+    pub(super) source: RepositoryId,
+    pub(super) fork: RepositoryId,
+    /// What the store already has for an interrupted fork.
+    pub(super) existing: &'a LfsListing,
+}
+
+impl LfsCopy<'_> {
+    pub(super) async fn run(
         &self,
         replicas: &[ForkReplica],
         fleet: &[Fileserver],
     ) -> Result<CopiedObjects, ForkError> {
-        if !self.details.has_lfs_objects {
-            return Ok(CopiedObjects::default());
-        }
-        let mut memory = self.coordinator.memory.account(&self.client).empty();
+        let mut memory = self.memory.account(self.client).empty();
         let stored = self.list_lfs_objects(&mut memory).await?;
         let reached = self.find_pointers(stored, replicas, fleet).await?;
 
@@ -64,7 +75,7 @@ impl PendingFork<'_> {
         let mut oids = Vec::new();
         let mut after = String::new();
         loop {
-            let page = lfs::page(db, self.options.source, &after, PAGE_SIZE.into()).await?;
+            let page = lfs::page(db, self.source, &after, PAGE_SIZE.into()).await?;
             let Some(last) = page.last() else { return Ok(oids) };
             after.clone_from(&last.oid);
             memory.grow(page.len() * OBJECT_MEMORY)?;
@@ -96,7 +107,7 @@ impl PendingFork<'_> {
                 continue;
             }
             let agent = fileserver.endpoint();
-            match self.creator.agents.call(calls::FindLfsPointers, &agent, self.id, &oids).await {
+            match self.creator.agents.call(calls::FindLfsPointers, &agent, self.fork, &oids).await {
                 Ok(reached) => return Ok(reached),
                 Err(error) => {
                     let error = &error as &dyn std::error::Error;
@@ -109,29 +120,29 @@ impl PendingFork<'_> {
 
     /// Returns the ID again, or `None` if the store shows a purge that the database has forgotten.
     async fn copy_lfs_object(&self, text: String) -> Result<Option<String>, ForkError> {
-        let source = self.options.source;
-        let store = self.options.lfs.ok_or_else(|| {
+        let source = self.source;
+        let store = self.store.ok_or_else(|| {
             let reason = "the source has LFS objects, but lfs.url is not set: tell an operator";
             ForkError::Unavailable(reason.to_owned())
         })?;
         let oid: LfsOid = text.parse().map_err(ForkError::Unavailable)?;
-        if store.is_purged(source, &oid).await? {
+        if self.existing.purged.contains(&oid) || store.is_purged(source, &oid).await? {
             return Ok(None);
         }
-        if !store.try_copy(source, self.id, &oid).await? {
+        let is_stored = self.existing.sizes.contains_key(&oid);
+        if !is_stored && !store.try_copy(source, self.fork, &oid).await? {
             Box::pin(self.stream_lfs_object(store, oid)).await?;
         }
         Ok(Some(text))
     }
 
     async fn stream_lfs_object(&self, store: &LfsStore, oid: LfsOid) -> Result<(), ForkError> {
-        let source = self.options.source;
+        let source = self.source;
         let size = store.size(source, &oid).await?;
         let size = size.ok_or_else(|| StoreError::NotFound(oid.to_string()))?;
         let needed = store.url().download_memory(size) + store.url().upload_memory(size);
-        let budget = &self.coordinator.memory;
-        let _memory = budget.reserve_within(&self.client, needed, MEMORY_WAIT).await?;
+        let _memory = self.memory.reserve_within(self.client, needed, MEMORY_WAIT).await?;
         let (_, body) = store.download(source, &oid, 0).await?;
-        Ok(store.upload(self.id, &LfsObject { oid, size }, body).await?)
+        Ok(store.upload(self.fork, &LfsObject { oid, size }, body).await?)
     }
 }

@@ -1,7 +1,8 @@
 //! Gives the replicas of a fork their content.
 //!
 //! A fileserver that has the source forks it locally. Another gets a copy through this process, but
-//! only if the quorum needs it: a repair can add the replica later, and shares the base.
+//! only if the quorum needs it or no replica has a base to share. Otherwise a repair adds the
+//! replica later, and shares the base.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -59,7 +60,8 @@ impl ReplicaContent for ForkWriter<'_> {
     ) -> Result<(), ForkError> {
         self.fork_locally(targets, replicas).await;
         for target in targets {
-            if !replicas.has_quorum() && replicas.is_open(target.id) && !self.is_source(target) {
+            let is_wanted = !replicas.has_quorum() || self.linked.is_empty();
+            if is_wanted && replicas.is_open(target.id) && !self.is_source(target) {
                 Box::pin(self.copy_to(target, replicas)).await?;
             }
         }

@@ -105,6 +105,7 @@ impl Fixture {
             database: db,
             agents: coordinator.agents.clone(),
             quota: CreationQuota::new(100),
+            turns: crate::creation::ImportTurns::default(),
             placement: Arc::new(FirstAvailable),
         };
         Self { creator, coordinator, source, _agents: agents, _scratch: scratch }
@@ -179,6 +180,23 @@ async fn copies_only_as_many_replicas_as_the_quorum_needs() {
         assert_eq!(fixture.count("SELECT count(*) FROM repository_labels").await, 2);
         assert!(matches!(fixture.fork(None).await, Err(ForkError::Exists)));
     }
+}
+
+#[tokio::test]
+async fn fork_that_is_placed_away_from_its_source_starts_with_every_replica() {
+    let fixture = Fixture::new(1, None).await;
+    let db = &fixture.creator.database;
+    let mut agent = JoinSet::new();
+    start_fileserver(db, &mut agent, 4, routes(None)).await;
+    for sql in [
+        "UPDATE fileservers SET capacity = 1000000000, disk_free = 1000000000",
+        "UPDATE fileservers SET capacity = 0 WHERE name = 'fs-1'",
+    ] {
+        trued_db::testing::query(db, sql).execute().await.unwrap();
+    }
+    let id = fixture.fork(None).await.unwrap();
+    let replicas = repositories::replicas_of(db, &[id]).await.unwrap();
+    assert_eq!(replicas.iter().map(|replica| replica.bytes.as_u64()).collect::<Vec<_>>(), [4; 3]);
 }
 
 #[tokio::test]

@@ -70,6 +70,7 @@ fn creator(db: &Database) -> RepositoryCreator {
         database: db.clone(),
         agents: coordinator(db.clone()).agents,
         quota: CreationQuota::new(100),
+        turns: crate::creation::ImportTurns::default(),
         placement: Arc::new(FirstAvailable),
     }
 }
@@ -283,7 +284,7 @@ async fn resumed_import_keeps_its_labels_and_leaves_forbidden_fileservers() {
             preferred: BTreeSet::new(),
             shared_bytes: ByteSize::ZERO,
         };
-        let id = repositories::begin_import(db, &repository, &ids[..3]).await.unwrap().id.0;
+        let id = repositories::begin_import(db, &repository, &ids[..3], None).await.unwrap().id.0;
         ruled_creator(db, rule(is_strict, &ids[..2])).create(name, "p").await.unwrap();
         assert_eq!(holders(db, name).await, ids[2..]);
         let stored = labels::of(db, LabelOwner::Repository, vec![id]).await.unwrap();

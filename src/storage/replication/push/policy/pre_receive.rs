@@ -329,6 +329,7 @@ mod tests {
             push_epoch: 0,
             repair_epoch: 0,
             write_lock_until: None,
+            record_version: 1,
             removed_at: None,
         }
     }

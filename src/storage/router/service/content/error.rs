@@ -137,6 +137,7 @@ impl From<CreateError> for ContentError {
             CreateError::ImportInProgress(_) => Self::Conflict(message),
             CreateError::Database(error) => error.into(),
             CreateError::DiskFull
+            | CreateError::Recovering
             | CreateError::TooFewReplicas { .. }
             | CreateError::PlacementRule(_) => Self::Unavailable(message),
         }

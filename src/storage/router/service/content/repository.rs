@@ -1,6 +1,7 @@
 //! Describes, creates and removes a repository.
 
 use trued_db::DatabaseError;
+use trued_db::serving::pushes;
 use trued_db::storage::repositories::{self, RepositorySummary, RequestedRemoval};
 use trued_model::fleet::ObjectFormat;
 use trued_model::id::RepositoryId;
@@ -128,7 +129,7 @@ impl ContentSession {
 
     /// Removes the repository as `trued repo remove` does, so an operator can undelete it.
     ///
-    /// A router may not write removal markers to agents. A controller delivers them within seconds.
+    /// A router cannot sign the repository's record. A controller delivers it within a second.
     pub async fn remove(&self) -> Result<(), ContentError> {
         let id = self.id()?;
         if self.context.claim.access < Access::Admin {
@@ -145,6 +146,9 @@ impl ContentSession {
             return Err(ContentError::Conflict(message));
         }
         let db = &self.dispatcher.creator.database;
+        if let Some(refusal) = pushes::blockers(db, id).await?.recovery_refusal {
+            return Err(ContentError::Unavailable(refusal.to_owned()));
+        }
         let removal = RequestedRemoval::prepare(db, id, &self.name).await?;
         let commit = removal.commit(db, self.user(), "deleted through the content API");
         Box::pin(commit).await.map_err(|error| match error {

@@ -16,18 +16,19 @@ const BUFFERED_CHUNKS: usize = 16;
 /// How long git may take to exit after its last byte.
 const GIT_EXIT_TIMEOUT: Duration = Duration::from_mins(1);
 
-/// Passes HEAD, the refs and a pack of all reachable objects to `call`.
+/// Passes `record`, HEAD, the refs and a pack of all reachable objects to `call`.
 ///
 /// If git fails, the body ends early. The agents reject the truncated pack, so the server abandons
 /// the import instead of keeping it to be resumed.
 pub async fn upload<T, F: Future<Output = anyhow::Result<T>>>(
     source: &ImportSource,
+    record: &[u8],
     content: &RefSnapshot,
     progress: &ImportProgress,
     call: impl FnOnce(Body) -> F,
 ) -> anyhow::Result<T> {
     progress.phase("copying");
-    let list = Bytes::from(content.text.clone());
+    let list = Bytes::from([record, content.text.as_slice()].concat());
     if content.tips.is_empty() {
         return call(list.into()).await;
     }

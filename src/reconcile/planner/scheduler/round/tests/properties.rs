@@ -5,7 +5,7 @@ use super::*;
 /// Generates a fixture with many faults and limits low enough to be reached.
 fn any_fixture() -> impl Strategy<Value = SchedulerFixture> {
     let one_repository = (prop::collection::btree_set(1..9_i64, 1..4), 0..5_usize, 1..200_u64);
-    let one_finding = (0..12_i64, 0..4_usize, 0..4_usize, 0..4_i32, 0..4_i64);
+    let one_finding = (0..12_i64, 0..5_usize, 0..4_usize, 0..4_i32, 0..4_i64);
     let limits = (1..4_u32, 1..3_u32, 1..4_u32, 1..6_u32, 1..6_u32);
     (
         1..5_i64,
@@ -55,6 +55,7 @@ fn finding_of(
     let replica = &view.replicas[at % view.replicas.len()];
     let mut finding = match Step::ALL[step] {
         Step::Replicate => under_replicated(id, repository),
+        Step::Restore => finding(id, Step::Restore, Subject::Repository(view.repository.id)),
         step => replica_finding(id, step, repository, replica.fileserver_id.0),
     };
     finding.priority = priority * 100;

@@ -230,6 +230,7 @@ async fn recovery_resyncs_replica_and_rejects_stale_epoch() {
         rebuild: false,
         incremental: false,
         last_in_sync: None,
+        keep: Vec::new(),
     };
     let recovery_grant = |epoch| to_beta(&fixture, Role::Router, Action::RecoverPush, epoch);
     let resynced: CopyResponse =

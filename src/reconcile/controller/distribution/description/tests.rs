@@ -1,9 +1,10 @@
-//! Tests the delivery of branch rules to a fake agent.
+//! Tests the delivery of the fleet description to a fake agent.
 
 use super::*;
 use crate::testing::{CONTROLLER_SEED, fast_settings, setup};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
+use trued_db::policy::branch_rules;
 use trued_db::scratch::ScratchDatabase;
 use trued_model::branch_rules::BranchRule;
 use trued_model::grant::Role;
@@ -15,7 +16,7 @@ use trued_testkit::{secs, wait_until_async};
 const AGENT_SEED: u8 = 103;
 
 #[tokio::test]
-async fn rules_are_sent_to_an_agent_that_lacks_them() {
+async fn description_is_sent_to_an_agent_that_lacks_it() {
     let fixture = setup(ScratchDatabase::sqlite().await.unwrap(), 0).await;
     let db = fixture.db();
     let agent = StatusAgent::new("fs", AGENT_SEED);
@@ -28,12 +29,10 @@ async fn rules_are_sent_to_an_agent_that_lacks_them() {
     let refs = vec!["refs/heads/main".to_owned()];
     let rule = BranchRule { name: "main".to_owned(), refs, ..BranchRule::default() };
     branch_rules::set(db, &rule).await.unwrap();
-    let expected = Some(BranchRulesCopy::new(&branch_rules::current(db).await.unwrap()));
     tasks.spawn(fixture.controller(fast_settings()).await.run(CancellationToken::new()));
 
-    let has_rules = async || agent.state().branch_rules == expected;
-    wait_until_async("the rules arrive", secs(30), has_rules).await;
-    agent.state().branch_rules = None;
-    let has_rules = async || agent.state().branch_rules == expected;
-    wait_until_async("a new disk receives the rules", secs(30), has_rules).await;
+    let has_rules = || agent.state().description.iter().any(|text| text.contains(&rule.refs[0]));
+    wait_until_async("the rules arrive", secs(30), async || has_rules()).await;
+    agent.state().description = None;
+    wait_until_async("a new disk receives the rules", secs(30), async || has_rules()).await;
 }

@@ -1,0 +1,188 @@
+//! Writes recovered records into the tables that hold their parts.
+
+use serde_json::json;
+use sqlx::types::Json;
+use trued_model::record::RepositoryRecord;
+
+use crate::Result;
+use crate::engine::transaction::{Transactional, Tx, retry_conflicts};
+use crate::engine::values::Ids;
+use crate::repository_lock::lock_all;
+
+/// Gives existing repositories these records, apart from their names and removals.
+pub async fn recover(db: &dyn Transactional, records: &[&RepositoryRecord]) -> Result<()> {
+    retry_conflicts(|| try_recover(db, records)).await
+}
+
+async fn try_recover(db: &dyn Transactional, records: &[&RepositoryRecord]) -> Result<()> {
+    let mut tx = Tx::begin(db).await?;
+    apply(&mut tx, records).await?;
+    tx.commit().await
+}
+
+/// Gives existing repositories these records. The caller applies names and removals, which can
+/// conflict with other repositories. No purge is ever undone.
+pub(crate) async fn apply(tx: &mut Tx, records: &[&RepositoryRecord]) -> Result<()> {
+    let ids = Ids(records.iter().map(|record| record.repository.0).collect());
+    lock_all(tx, &ids).await?;
+    apply_columns(tx, &ids, records).await?;
+    for sql in [
+        r"/* records::clear_labels */
+          DELETE FROM repository_labels
+           WHERE repository_id {IN $1}",
+        r"/* records::clear_mirrors */
+          DELETE FROM mirrors
+           WHERE repository_id {IN $1}",
+    ] {
+        tx.query(sql).bind(&ids).execute().await?;
+    }
+    insert_lists(tx, records).await?;
+    // Few repositories have either.
+    for record in records {
+        insert_mirror(tx, record).await?;
+        repeat_prune(tx, record).await?;
+    }
+    Ok(())
+}
+
+/// Also makes a backup due, because the store may have an older record.
+async fn apply_columns(tx: &mut Tx, ids: &Ids, records: &[&RepositoryRecord]) -> Result<()> {
+    // `+ 0` forces a lookup by the IDs in `$1`.
+    let sql = r"/* records::apply_columns */
+        UPDATE repositories
+           SET record_version = t.version,
+               created_at = t.created_at,
+               replication_factor = t.replication_factor,
+               voter_count = {sqlite: min}{postgres: least}(voter_count, t.replication_factor),
+               parent_id = t.parent,
+               head_pinned = t.head_pinned,
+               restriction_id = 0,
+               backup_changes = backup_changes + 1,
+               backup_due_since = COALESCE(backup_due_since, 0)
+          FROM {ROWS $2 AS t (repository BIGINT,
+                              version BIGINT,
+                              created_at BIGINT,
+                              replication_factor BIGINT,
+                              parent BIGINT,
+                              head_pinned BOOLEAN)}
+         WHERE {postgres: repositories.id {IN $1} AND}
+               repositories.id {postgres: + 0} = t.repository";
+    let row = |record: &&RepositoryRecord| {
+        json!({
+            "repository": record.repository,
+            "version": record.version,
+            "created_at": record.created_at.as_millis(),
+            "replication_factor": record.replication_factor,
+            "parent": record.parent,
+            "head_pinned": record.head_pinned,
+        })
+    };
+    let rows: Vec<_> = records.iter().map(row).collect();
+    tx.query(sql).bind(ids).bind(Json(&rows)).execute().await?;
+    Ok(())
+}
+
+async fn insert_lists(tx: &mut Tx, records: &[&RepositoryRecord]) -> Result<()> {
+    let mut labels = Vec::new();
+    let mut names = Vec::new();
+    let mut purged = Vec::new();
+    for record in records {
+        let id = record.repository;
+        for (key, value) in &record.labels.0 {
+            labels.push(json!({ "id": id, "label": key, "content": value }));
+        }
+        for (name, generation) in &record.former_names {
+            names.push(json!({ "id": id, "name": name, "generation": generation }));
+        }
+        for oid in &record.purged_lfs {
+            purged.push(json!({ "id": id, "oid": oid }));
+        }
+    }
+
+    let insert_labels = r"/* records::insert_labels */
+        INSERT INTO repository_labels (repository_id, key, value)
+        SELECT t.id, t.label, t.content
+          FROM {ROWS $1 AS t (id BIGINT, label TEXT, content TEXT)}";
+    let insert_names = r"/* records::insert_former_names */
+        INSERT INTO former_names (repository_id, name, generation)
+        SELECT t.id, t.name, t.generation
+          FROM {ROWS $1 AS t (id BIGINT, name TEXT, generation BIGINT)}
+         WHERE true
+            ON CONFLICT (repository_id, name) DO UPDATE
+           SET generation = excluded.generation";
+    let insert_purged = r"/* records::insert_purged_lfs */
+        INSERT INTO lfs_objects (repository_id, oid, bytes, state, checked_at)
+        SELECT t.id, t.oid, 0, 'purging', (SELECT now FROM clock)
+          FROM {ROWS $1 AS t (id BIGINT, oid TEXT)}
+         WHERE true
+            ON CONFLICT (repository_id, oid) DO UPDATE
+           SET state = 'purging', checked_at = excluded.checked_at
+         WHERE lfs_objects.state <> 'purged'";
+    for (sql, rows) in [(insert_labels, labels), (insert_names, names), (insert_purged, purged)] {
+        if !rows.is_empty() {
+            tx.query(sql).bind(Json(&rows)).execute().await?;
+        }
+    }
+    Ok(())
+}
+
+async fn insert_mirror(tx: &mut Tx, record: &RepositoryRecord) -> Result<()> {
+    let Some(mirror) = &record.mirror else { return Ok(()) };
+    tx.query(
+        r"/* records::insert_mirror */
+          INSERT INTO mirrors (repository_id, url, refs, interval_ms, created_at, due_at)
+          VALUES ($1, $2, $3, $4, $5, (SELECT now FROM clock))",
+    )
+    .bind(record.repository)
+    .bind(&mirror.url)
+    .bind(&mirror.refs)
+    .bind(mirror.interval_ms)
+    .bind(mirror.created_at)
+    .execute()
+    .await?;
+
+    if let Some(credentials) = &mirror.credentials {
+        let sql = r"/* records::insert_credentials */
+            INSERT INTO mirror_credentials (repository_id, credentials)
+            VALUES ($1, $2)";
+        tx.query(sql).bind(record.repository).bind(credentials).execute().await?;
+    }
+    Ok(())
+}
+
+/// Repeats a purge of unreachable objects that the database lacks, because it may not have ended.
+async fn repeat_prune(tx: &mut Tx, record: &RepositoryRecord) -> Result<()> {
+    let Some(prune) = record.prune else { return Ok(()) };
+    let written = tx
+        .query(
+            r"/* records::insert_prune */
+              INSERT INTO prune_requests (repository_id, requested_at, version, backup_changes)
+              SELECT id, $2, $3, backup_changes
+                FROM repositories
+               WHERE id = $1
+                  ON CONFLICT (repository_id) DO UPDATE
+                 SET requested_at = excluded.requested_at,
+                     version = excluded.version,
+                     backup_changes = excluded.backup_changes
+               WHERE prune_requests.requested_at < excluded.requested_at",
+        )
+        .bind(record.repository)
+        .bind(prune.requested_at)
+        .bind(prune.version)
+        .execute()
+        .await?;
+    if written == 0 {
+        return Ok(());
+    }
+
+    for sql in [
+        r"/* records::restart_chain */
+          UPDATE repositories
+             SET full_backup_from = backup_changes
+           WHERE id = $1",
+        super::MARK_PRUNES_PENDING,
+    ] {
+        tx.query(sql).bind(record.repository).execute().await?;
+    }
+    Ok(())
+}

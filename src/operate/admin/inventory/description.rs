@@ -1,0 +1,202 @@
+//! Recovers the policy from the copies of the fleet description.
+
+mod copies;
+
+use std::collections::BTreeMap;
+
+use serde::Serialize;
+use serde_json::json;
+use trued_db::Database;
+use trued_db::access::audit::AuditEvent;
+use trued_db::description::{self, recover};
+use trued_db::policy::branch_rules;
+use trued_db::reconcile::recovery_hold;
+use trued_db::topology::fileservers;
+use trued_model::audit::AuditAction;
+use trued_model::humanize::format_count;
+use trued_model::wire::route::Empty;
+use trued_model::wire::{calls, scope};
+use trued_object_store::Store;
+use trued_runtime::recovery_key::RecoveryKeys;
+
+use super::{ACTOR, InventoryContext, ScanTarget};
+use crate::AdminError;
+use crate::policy_recovery::{RecoveredPolicy, check_files, lost_without_description};
+use copies::{Copies, FoundCopy};
+
+const STORE: &str = "the backup store";
+
+/// What a rebuild did about the policy, or would do in a dry run.
+#[derive(Debug, Default, Serialize)]
+pub struct PolicyReport {
+    pub state: PolicyState,
+    /// Names the description and where it was found, or what an admin has to do.
+    pub message: String,
+    /// The copies that could not be used, each with the reason.
+    pub ignored: Vec<String>,
+    /// The fileservers that got the weight 0, because their labels are unknown.
+    pub undescribed: Vec<String>,
+    /// What only the database had.
+    pub lost: Vec<&'static str>,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum PolicyState {
+    /// No description is newer than the database.
+    #[default]
+    Current,
+    Restored,
+    /// The fleet refuses writes until an admin acts.
+    Held,
+}
+
+/// The part of a rebuild that precedes all repositories.
+pub(super) struct PolicyRebuild<'a> {
+    pub(super) context: &'a InventoryContext,
+    pub(super) keys: &'a RecoveryKeys,
+    pub(super) store: Option<&'a Store>,
+    pub(super) allow_unauthenticated: bool,
+    pub(super) dry_run: bool,
+}
+
+impl PolicyRebuild<'_> {
+    /// Puts the newest description into force. The fleet then stays on hold until [`Self::finish`].
+    pub(super) async fn start(&self, targets: &[ScanTarget]) -> Result<PolicyReport, AdminError> {
+        let db = &self.context.db;
+        let copies = self.read_copies(targets).await?;
+        let lineage = description::lineage(db).await?;
+        let is_held = recovery_hold::awaits_policy(db).await?;
+        let chosen = copies.choose(&lineage);
+        let mut report = PolicyReport {
+            message: "the database has the newest policy".to_owned(),
+            ignored: copies.ignored(chosen),
+            ..PolicyReport::default()
+        };
+
+        let Some(chosen) = chosen else {
+            if is_held || copies.has_damaged {
+                self.hold(&mut report).await?;
+                report.message = self.salvage_branch_rules(&copies).await?;
+                report.lost = lost_without_description();
+            }
+            return Ok(report);
+        };
+
+        let is_stored = lineage.includes(chosen.description.version);
+        if !is_stored || is_held {
+            if let Some(doubt) = chosen.doubt.as_ref().filter(|_| !self.allow_unauthenticated) {
+                self.hold(&mut report).await?;
+                report.message = format!(
+                    "cannot trust {chosen}: {doubt}; set recovery.key_file, or review that \
+                     policy.json and pass --allow-unauthenticated"
+                );
+                return Ok(report);
+            }
+            let fleet = &self.context.controller.fleet;
+            let policy = RecoveredPolicy::new(fleet, chosen.description.clone(), self.keys);
+            if !is_stored && !self.dry_run {
+                policy.put_into_force(db, ACTOR).await?;
+            }
+            report.state = PolicyState::Restored;
+            report.message = chosen.to_string();
+            report.lost = policy.lost();
+        }
+        if !self.dry_run {
+            let is_trusted = chosen.doubt.is_none() || self.allow_unauthenticated;
+            let trusted: Vec<_> = copies.authentic().chain(is_trusted.then_some(chosen)).collect();
+            report.undescribed = describe_new_fileservers(db, &trusted).await?;
+        }
+        Ok(report)
+    }
+
+    /// Admits writes, once the repositories have the labels that the policy refers to.
+    pub(super) async fn finish(&self, report: &PolicyReport) -> Result<(), AdminError> {
+        if report.state == PolicyState::Restored && !self.dry_run {
+            check_files(&self.context.db).await?;
+            recovery_hold::policy_recovered(&self.context.db).await?;
+        }
+        Ok(())
+    }
+
+    async fn hold(&self, report: &mut PolicyReport) -> Result<(), AdminError> {
+        report.state = PolicyState::Held;
+        if !self.dry_run {
+            recovery_hold::begin(&self.context.db).await?;
+        }
+        Ok(())
+    }
+
+    /// An agent that fails is an error, because its copy may be the only one of an acknowledged
+    /// branch rule. The store is optional, because only the hosts of workers need to reach it.
+    async fn read_copies(&self, targets: &[ScanTarget]) -> Result<Copies, AdminError> {
+        let InventoryContext { db, controller, agents, .. } = self.context;
+        let mut texts = BTreeMap::<String, Vec<String>>::new();
+        for ScanTarget { endpoint, .. } in targets {
+            let name = &endpoint.name;
+            let call = agents.call(calls::GetDescription, endpoint, scope::Fileserver, &Empty);
+            let copy = Box::pin(call).await.map_err(|error| {
+                AdminError::unavailable(format!("cannot read the policy on {name}: {error}"))
+                    .hint("retry; if policy.json is unreadable, delete it from that storage root")
+            })?;
+            if let Some(text) = copy {
+                texts.entry(text).or_default().push(name.clone());
+            }
+        }
+
+        let mut failure = None;
+        if let Some(store) = self.store {
+            match trued_backup::description::read(store, &controller.fleet).await {
+                Ok(Some(text)) => texts.entry(text).or_default().push(STORE.to_owned()),
+                Ok(None) => {}
+                Err(error) => failure = Some(format!("{STORE}: {error}")),
+            }
+        }
+        let mut copies = Copies::open(texts, self.keys, &controller.fleet, db.now().await?);
+        copies.unusable.extend(failure);
+        Ok(copies)
+    }
+
+    /// Stores the rules of roots that predate descriptions, and returns the instructions. They are
+    /// not signed, so the admin who ends the hold approves them.
+    async fn salvage_branch_rules(&self, copies: &Copies) -> Result<String, AdminError> {
+        let rules = &copies.branch_rules;
+        if !self.dry_run && !rules.rules.is_empty() {
+            let detail = json!({ "version": rules.version, "rules": rules.rules.len() });
+            let action = AuditAction::PolicyRestore;
+            let event = AuditEvent { actor: ACTOR, action, subject: "fleet", reason: None, detail };
+            branch_rules::adopt(&self.context.db.with_audit(&event), rules).await?;
+        }
+        Ok(format!(
+            "found no fleet description, and {}; check the branch rules and the labels, then run \
+             `trued apply DIR` or `trued apply --builtin`",
+            format_count(rules.rules.len(), "branch rule")
+        ))
+    }
+}
+
+/// Completes the fileservers that no controller has seen, each from the last copy that has it. If
+/// an earlier rebuild missed one, that is its own copy.
+///
+/// Returns those that no copy has. They get no new replicas, because a missing label can satisfy
+/// a placement rule.
+async fn describe_new_fileservers(
+    db: &Database,
+    copies: &[&FoundCopy],
+) -> trued_db::Result<Vec<String>> {
+    let mut described = BTreeMap::new();
+    let mut undescribed = Vec::new();
+    let mut rows = fileservers::active(db).await?;
+    rows.retain(|row| row.seen_at.is_none());
+    for row in rows {
+        let mut all = copies.iter().rev().map(|copy| &copy.description.policy.fileservers);
+        if let Some(found) = all.find_map(|fileservers| fileservers.get(&row.name)) {
+            described.insert(row.name, found.clone());
+        } else {
+            fileservers::set_weight(db, row.id, 0).await?;
+            undescribed.push(row.name);
+        }
+    }
+    recover::store_fileservers(db, &described).await?;
+    Ok(undescribed)
+}

@@ -1,0 +1,205 @@
+//! The restore step: builds one valid replica of a repository that has none, from what is left of
+//! the others and then from the backup. Ordinary repairs copy the result.
+//!
+//! The agent accepts only refs with the authoritative checksum. An admin's request therefore
+//! changes that checksum first.
+
+mod evidence;
+mod points;
+mod requested;
+
+use super::backup::open_if_enabled;
+use super::replicate::{abandon_incomplete, publish, require_own_replica};
+use super::resync::transfer_outcome;
+use super::verify::verify;
+use super::{ReplicaContext, StepContext, StepResult};
+use crate::outcome::{StepOutcome, require_written};
+use crate::snapshot::RepositorySnapshot;
+use points::Points;
+use trued_backup::RepositoryBackup;
+use trued_db::serving::pushes::{self, rewind};
+use trued_db::storage::{maintenance, replicas};
+use trued_git::refs::RefSnapshot;
+use trued_model::id::FileserverId;
+use trued_model::restore::{RestoreEvidence, RestoreObstacle};
+use trued_model::wire::{CopyResponse, RpcErrorCode, SalvageRequest, calls};
+use trued_rpc::CallError;
+use trued_runtime::shutdown::failpoint;
+
+pub(super) async fn run(step: StepContext<'_>) -> StepResult {
+    let (ctx, snapshot) = step.load_replica(require_place).await?;
+    let db = &ctx.worker.database;
+    ctx.rules.require_allowed(ctx.destination_id())?;
+    if snapshot.require_replica(ctx.destination_id()).is_err() {
+        require_own_replica(&ctx, &snapshot).await?;
+    }
+    if pushes::pending_adoption(db, ctx.repository).await?.is_some() {
+        return Err(StepOutcome::Unavailable("an operator requested an adoption".into()));
+    }
+
+    let (evidence, rejections) = evidence::gather(&ctx, &snapshot).await?;
+    let restore = Restore { ctx: &ctx, snapshot, evidence, rejections };
+    match rewind::pending(db, ctx.repository).await? {
+        Some(request) => Box::pin(requested::run(restore, &request)).await,
+        None => Box::pin(restore.without_loss()).await,
+    }
+}
+
+fn require_place(snapshot: &RepositorySnapshot, id: FileserverId) -> Result<(), StepOutcome> {
+    snapshot.require_replica(id).or_else(|_| snapshot.require_accepts_replica(id))
+}
+
+/// The result of a salvage that ran to its end.
+enum Salvaged {
+    Complete(CopyResponse),
+    /// Says what the sources lack. Nothing has changed.
+    Incomplete(String),
+}
+
+struct Restore<'a> {
+    ctx: &'a ReplicaContext<'a>,
+    snapshot: RepositorySnapshot,
+    evidence: RestoreEvidence,
+    rejections: evidence::Rejections,
+}
+
+impl Restore<'_> {
+    async fn without_loss(&self) -> StepResult {
+        if self.has_valid_replica() {
+            return Err(StepOutcome::Stale("the repository has a healthy replica".into()));
+        }
+        self.evidence.check_salvage().map_err(|obstacle| self.wait_for(obstacle))?;
+        if self.evidence.present().next().is_none() {
+            return self.with_backup("no replica is left").await;
+        }
+
+        let lack = match self.salvage(None).await? {
+            Salvaged::Complete(response) => return self.record(response).await,
+            Salvaged::Incomplete(lack) => lack,
+        };
+        self.with_backup(&lack).await.map_err(|outcome| match outcome {
+            // A wait does not back off, and every salvage downloads all replicas.
+            StepOutcome::Unavailable(reason) => StepOutcome::failed(format!("{lack}; {reason}")),
+            other => other,
+        })
+    }
+
+    /// `lack` says why the replicas are not enough.
+    async fn with_backup(&self, lack: &str) -> StepResult {
+        let repository = &self.snapshot.repository;
+        let unrecoverable = |advice: &str| {
+            StepOutcome::failed(format!(
+                "unrecoverable here, nothing was changed: {lack}; {advice}"
+            ))
+        };
+        let backup = self.open_backup().await?;
+        let backup = backup.ok_or_else(|| unrecoverable("backups are disabled"))?;
+        let mut points = Points::list(self.ctx, backup).await?;
+        let newest = points.newest().ok_or_else(|| unrecoverable("there is no backup"))?;
+        self.evidence.check_backup(newest.version).map_err(|obstacle| self.wait_for(obstacle))?;
+
+        if let Some((point, refs)) = points.best_for(repository).await? {
+            // Objects are named by their hash, so any chain can supply what the best one lacks.
+            let mut selections = vec![vec![point], points.last_of_each_chain()];
+            selections.dedup();
+            let has_refs = Some(points.checksum(&refs, repository)) == repository.checksum;
+            if !has_refs && self.evidence.present().next().is_none() {
+                selections.clear();
+            }
+            for selection in selections {
+                points.upload(&selection).await?;
+                if let Salvaged::Complete(response) = self.salvage(Some(&refs)).await? {
+                    let message = format!("used backup point {point}: {}", response.message);
+                    return self.record(CopyResponse { message, ..response }).await;
+                }
+            }
+        }
+
+        let why = points.damage.unwrap_or_else(|| {
+            format!("the backup has version {} of {}", newest.version, repository.version)
+        });
+        Err(unrecoverable(&format!("{why}; {}", self.advice())))
+    }
+
+    fn has_valid_replica(&self) -> bool {
+        self.evidence.present().any(|(id, _)| self.snapshot.is_authoritative(id))
+    }
+
+    async fn open_backup(&self) -> Result<Option<RepositoryBackup>, StepOutcome> {
+        let ctx = self.ctx;
+        open_if_enabled(ctx.worker, ctx.repository, ctx.control, "reading the backup").await
+    }
+
+    fn advice(&self) -> String {
+        let name = &self.snapshot.repository.name;
+        format!("`trued backup restore {name} --in-place --dry-run` shows what a restore loses")
+    }
+
+    fn wait_for(&self, obstacle: RestoreObstacle) -> StepOutcome {
+        let reason = match obstacle {
+            RestoreObstacle::OpenPush => "a push is unresolved".to_owned(),
+            RestoreObstacle::ReplicaAhead => {
+                "a replica is ahead of the database (DATABASE_BEHIND)".to_owned()
+            }
+            RestoreObstacle::BackupAhead => "the backup is ahead of the database".to_owned(),
+            RestoreObstacle::UnconfirmedRecovery => {
+                "no admin has confirmed the fleet's recovery (GOALS_UNCONFIRMED)".to_owned()
+            }
+            RestoreObstacle::UnknownReplica(id) => {
+                evidence::explain_unknown(&self.snapshot.name(id), self.rejections.get(&id))
+            }
+        };
+        StepOutcome::Unavailable(format!("not restoring because {reason}; {}", self.advice()))
+    }
+
+    /// Has the destination merge the replicas. With `backup_refs`, it adds the uploaded packs.
+    async fn salvage(&self, backup_refs: Option<&RefSnapshot>) -> Result<Salvaged, StepOutcome> {
+        let Self { ctx, snapshot, evidence, .. } = self;
+        let destination = &ctx.endpoints.destination;
+        let Some(checksum) = snapshot.repository.checksum else {
+            return Err(StepOutcome::Stale("the repository has no authoritative refs".into()));
+        };
+        let mut source_grants = Vec::new();
+        for (id, _) in evidence.present().filter(|(id, _)| *id != ctx.destination_id()) {
+            let transfer = ctx.transfer_from(&snapshot.reachable_endpoint(id)?);
+            source_grants.push(ctx.agents().source_grant(destination, transfer));
+        }
+
+        let request = SalvageRequest {
+            identity: snapshot.identity(),
+            checksum,
+            fence: snapshot.fence,
+            bytes_per_second: ctx.attempt.plan.bytes_per_second,
+            source_grants,
+            backup_refs: backup_refs.map(RefSnapshot::to_text).unwrap_or_default().into(),
+            uses_backup: backup_refs.is_some(),
+        };
+        let agents = ctx.agents();
+        match agents.run(calls::Salvage, destination, ctx.scope(), &request, ctx.control).await {
+            Ok(response) => Ok(Salvaged::Complete(response)),
+            Err(CallError::Rejected(error)) if error.code == RpcErrorCode::Corrupt => {
+                Ok(Salvaged::Incomplete(error.message))
+            }
+            Err(error) => Err(StepOutcome::from_rpc_error(error, None)),
+        }
+    }
+
+    /// Puts the destination's new replica into service.
+    async fn record(&self, response: CopyResponse) -> StepResult {
+        failpoint("restore.installed");
+        let ctx = self.ctx;
+        let db = &ctx.worker.database;
+        let id = ctx.repository;
+        let destination = ctx.destination_id();
+        // Copies that started before the loss was known have left their rows behind.
+        abandon_incomplete(ctx, &self.snapshot).await?;
+        if self.snapshot.require_replica(destination).is_ok() {
+            require_written(maintenance::record_rebuild(db, id, destination, ctx.epoch()).await?)?;
+        } else {
+            require_written(replicas::begin_copy(db, id, destination, None, ctx.epoch()).await?)?;
+            publish(ctx, &self.snapshot, None, None).await?;
+        }
+        verify(ctx, ctx.revalidate().await?).await?;
+        Ok(transfer_outcome(response.message, response.moved))
+    }
+}

@@ -1,0 +1,177 @@
+//! What a backup knows beyond its points: the repository's record, its purges and its removal.
+//!
+//! These objects change, and a signature does not show that one is the newest. So each manifest has
+//! the version of the record, and the record has the number of purges. A reader notices a deleted
+//! or replayed object, unless everything that was written later is gone too.
+
+use crate::{BackupError, MAX_METADATA_SIZE, RepositoryBackup, if_usable};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use trued_model::record::RepositoryRecord;
+use trued_object_store::StoreError;
+use trued_object_store::lfs::LfsOid;
+use trued_runtime::recovery_key::{Purpose, Unauthentic};
+
+const RECORD: &str = "record";
+const PURGED_LFS: &str = "purged-lfs";
+const REMOVED: &str = "removed";
+
+#[derive(Serialize, Deserialize)]
+struct StoredRecord {
+    /// Lacks the purged LFS objects, so that a change of a label writes little.
+    record: RepositoryRecord,
+    purged_lfs_count: usize,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+struct PurgedLfs {
+    oids: BTreeSet<LfsOid>,
+}
+
+/// The database has no record of a repository whose replicas are deleted, so a removal has its own
+/// marker.
+#[derive(Serialize, Deserialize)]
+struct Removal {
+    /// A later record overrides the marker.
+    record_version: Option<i64>,
+}
+
+impl RepositoryBackup {
+    /// Returns the repository's record, or `None` if its points were written without one.
+    ///
+    /// # Errors
+    /// Returns [`BackupError::Altered`] if it is damaged, or older than the newest point's.
+    pub async fn record(&self) -> Result<Option<RepositoryRecord>, BackupError> {
+        // Reading in the reverse order of the writes tolerates a concurrent backup.
+        let newest = self.newest_manifest(&self.points().await?).await?;
+        let mut record = self.stored_record().await?.map(|stored| stored.record);
+        let expected = newest.and_then(|manifest| manifest.record_version);
+        if record.as_ref().map(|record| record.version) < expected && !self.allows_unauthenticated {
+            return Err(BackupError::Altered { key: self.key(RECORD) });
+        }
+        if let Some(record) = &mut record {
+            record.purged_lfs = self.purged_lfs().await?.iter().map(LfsOid::to_string).collect();
+        }
+        Ok(record)
+    }
+
+    /// Stores the record unless the store has a later one, and applies its purges.
+    pub async fn write_record(&self, record: &RepositoryRecord) -> Result<(), BackupError> {
+        let purged = record.purged_lfs.iter().filter_map(|oid| oid.parse().ok()).collect();
+        let purged_lfs_count = self.purge_lfs(purged).await?.len();
+        let record = match self.usable_record().await? {
+            Some(stored) if stored.record.version > record.version => stored.record,
+            _ => RepositoryRecord { purged_lfs: BTreeSet::new(), ..record.clone() },
+        };
+        self.write_signed(RECORD, &StoredRecord { record, purged_lfs_count }).await
+    }
+
+    /// Deletes LFS objects and excludes them from all points. Replaces an unusable list of purges,
+    /// so pass all that are known. Returns those and the ones that only the backup knew.
+    pub async fn purge_lfs(&self, oids: BTreeSet<LfsOid>) -> Result<BTreeSet<LfsOid>, BackupError> {
+        let stored = if_usable(self.read_signed::<PurgedLfs>(PURGED_LFS).await)?;
+        if stored.is_none() && oids.is_empty() {
+            self.store.delete(&self.key(PURGED_LFS)).await?;
+        }
+        let mut purged = stored.flatten().unwrap_or_default();
+        purged.oids.extend(oids);
+        if purged.oids.is_empty() {
+            return Ok(purged.oids);
+        }
+
+        // The list comes first, so that a deletion never looks like a loss.
+        self.write_signed(PURGED_LFS, &purged).await?;
+        for oid in self.lfs().list().await?.sizes.keys() {
+            if purged.oids.contains(oid) {
+                self.store.delete(&self.lfs_key(oid)).await?;
+                (self.progress)(0);
+            }
+        }
+        Ok(purged.oids)
+    }
+
+    pub(crate) async fn purged_lfs(&self) -> Result<BTreeSet<LfsOid>, BackupError> {
+        let expected = self.usable_record().await?.map_or(0, |stored| stored.purged_lfs_count);
+        let mut purged: PurgedLfs = self.read_signed(PURGED_LFS).await?.unwrap_or_default();
+        if self.allows_unauthenticated {
+            // Unsigned backups have a marker for each object.
+            purged.oids.extend(self.lfs().list().await?.purged);
+        } else if purged.oids.len() < expected {
+            return Err(BackupError::Altered { key: self.key(PURGED_LFS) });
+        }
+        Ok(purged.oids)
+    }
+
+    /// Returns whether the repository is removed. Ignores forged and replayed claims that it is,
+    /// which would hide it from a restore.
+    pub async fn is_removed(&self) -> Result<bool, BackupError> {
+        let Some(StoredRecord { record, .. }) = self.usable_record().await? else {
+            // Unsigned backups have only the marker.
+            let has_marker = self.store.size(&self.key(REMOVED)).await?.is_some();
+            return Ok(has_marker && self.allows_unauthenticated);
+        };
+        let marker = if_usable(self.read_signed::<Removal>(REMOVED).await)?.flatten();
+        let is_claimed = record.removed_at_version.is_some()
+            || marker.is_some_and(|marker| marker.record_version >= Some(record.version));
+        Ok(is_claimed && if_usable(self.record().await)?.is_some())
+    }
+
+    /// Sets or clears the removal marker. Idempotent.
+    pub async fn set_removed(&self, removed: bool) -> Result<(), BackupError> {
+        if removed {
+            let marker = Removal { record_version: self.record_version().await? };
+            return self.write_signed(REMOVED, &marker).await;
+        }
+        Ok(self.store.delete(&self.key(REMOVED)).await?)
+    }
+
+    pub(crate) async fn record_version(&self) -> Result<Option<i64>, BackupError> {
+        Ok(self.usable_record().await?.map(|stored| stored.record.version))
+    }
+
+    /// Deletes the record, the purges and the removal marker.
+    pub(crate) async fn delete_record(&self) -> Result<(), BackupError> {
+        for name in [RECORD, PURGED_LFS, REMOVED] {
+            self.store.delete(&self.key(name)).await?;
+        }
+        Ok(())
+    }
+
+    async fn stored_record(&self) -> Result<Option<StoredRecord>, BackupError> {
+        self.read_signed(RECORD).await
+    }
+
+    async fn usable_record(&self) -> Result<Option<StoredRecord>, BackupError> {
+        Ok(if_usable(self.stored_record().await)?.flatten())
+    }
+
+    async fn read_signed<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>, BackupError> {
+        let key = self.key(name);
+        let document = match self.store.read(&key, MAX_METADATA_SIZE).await {
+            Err(StoreError::NotFound(_)) => return Ok(None),
+            Err(StoreError::Mismatch(_)) => return Err(BackupError::Altered { key }),
+            other => other?,
+        };
+        let opened = self.keys.open(Purpose::Marker, &key, &document);
+        match opened.map(|opened| opened.accept(self.allows_unauthenticated)) {
+            Ok(Ok(content)) => Ok(Some(content)),
+            Ok(Err(Unauthentic::Forged)) | Err(_) => Err(BackupError::Altered { key }),
+            Ok(Err(reason)) => Err(BackupError::Unauthentic { key, reason }),
+        }
+    }
+
+    /// Writes nothing if the object is up to date.
+    async fn write_signed(
+        &self,
+        name: &str,
+        content: &(impl Serialize + Sync),
+    ) -> Result<(), BackupError> {
+        let key = self.key(name);
+        let document = self.keys.sign(Purpose::Marker, &key, content)?;
+        if !self.store.has(&key, document.as_bytes()).await? {
+            self.store.put(&key, document.into()).await?;
+        }
+        Ok(())
+    }
+}

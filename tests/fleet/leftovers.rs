@@ -1,0 +1,76 @@
+//! Finds files on the disks and in the stores that would stay until a person happened upon them.
+//!
+//! A file is accounted for if it belongs to a repository, if the database has the row from which a
+//! goal deletes it after its retention, or if `trued status` reports it.
+
+use super::components::ChaosFleet;
+use super::corruption::list_dir;
+use super::disks;
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+pub fn find_unreported(fleet: &ChaosFleet, roots: &[PathBuf]) -> Vec<PathBuf> {
+    let reported = interrupted_creations(fleet);
+    let mut found = in_stores(fleet, &reported);
+    for (index, root) in roots.iter().enumerate() {
+        found.extend(on_disk(fleet, index + 1, root, &reported));
+    }
+    found
+}
+
+/// Returns the IDs of the forks and imports that status warns about.
+fn interrupted_creations(fleet: &ChaosFleet) -> BTreeSet<String> {
+    let status = fleet.json(&["status"]).unwrap_or_default();
+    let mut codes = status["health"]["codes"].as_array().into_iter().flatten();
+    if !codes.any(|code| code == "UNKNOWN_REPOSITORY") {
+        return BTreeSet::new();
+    }
+    let listed = fleet.json(&["repo", "list", "--interrupted"]).unwrap_or_default();
+    listed["imports"].as_array().into_iter().flatten().map(|row| row["id"].to_string()).collect()
+}
+
+/// Checks fileserver `fs-N`, except for staging and quarantine: see [`disks::find_leftovers`].
+fn on_disk(fleet: &ChaosFleet, n: usize, root: &Path, reported: &BTreeSet<String>) -> Vec<PathBuf> {
+    let is_here = format!("fileserver_id = (SELECT id FROM fileservers WHERE name = 'fs-{n}')");
+    let replicas_and_orphans = format!(
+        r"SELECT repository_id FROM replicas WHERE {is_here}
+           UNION
+          SELECT repository_id
+            FROM inventory_drift
+           WHERE {is_here}
+             AND repository_id IN (SELECT id FROM repositories
+                                    UNION SELECT repository_id FROM tombstones)"
+    );
+    let known = &column(fleet, &replicas_and_orphans) | reported;
+
+    let mut found = Vec::new();
+    let installed = root.join("repositories");
+    for (id, path) in disks::copies(root).into_iter().filter(|(_, at)| at.starts_with(&installed)) {
+        if known.contains(&id.to_string()) {
+            let files = list_dir(&path.join("objects/pack")).into_iter();
+            found.extend(files.filter(|file| file.extension() == Some("replaced".as_ref())));
+        } else {
+            found.push(path);
+        }
+    }
+    found
+}
+
+/// Both stores have one directory per repository, which is deleted with that repository.
+fn in_stores(fleet: &ChaosFleet, reported: &BTreeSet<String>) -> Vec<PathBuf> {
+    let with_lfs = &column(fleet, "SELECT id FROM repositories") | reported;
+    let with_backup = &column(fleet, "SELECT repository_id FROM backup_chains") | &with_lfs;
+    let mut found = Vec::new();
+    for (store, known) in [("lfs/lfs", with_lfs), ("backups/backups", with_backup)] {
+        let fleets = list_dir(&fleet.directory.join(store));
+        found.extend(fleets.iter().flat_map(|directory| list_dir(directory)).filter(|path| {
+            let name = path.file_name().unwrap_or_default().to_string_lossy();
+            name.parse::<i64>().is_ok() && !known.contains(&*name) && !list_dir(path).is_empty()
+        }));
+    }
+    found
+}
+
+fn column(fleet: &ChaosFleet, sql: &str) -> BTreeSet<String> {
+    fleet.postgres.query("trued", sql).lines().map(str::to_owned).collect()
+}
