@@ -16,9 +16,9 @@ pub(super) const WHOLE_LIST: usize = MAX_PAGE_SIZE;
 const MAX_PAGE_NUMBER: usize = 1_000_000;
 /// The most items that are read only to count them.
 pub(super) const MAX_COUNTED: usize = 1_000;
-/// The page in a link to the end of a list of unknown length. Without that link, clients would take
-/// the first page for the whole list when they count or reverse it. With it, they fail.
-const UNKNOWN_PAGE: &str = "unknown";
+/// The `last` page of a list of unknown length. A client that counts up to it has read the whole
+/// list, or gets an error there. Only a client that follows links gets past it.
+const PAGE_BOUND: usize = 1_000;
 /// The characters at which clients split a `Link` header.
 const LINK_ESCAPES: &AsciiSet = &CONTROLS.add(b'<').add(b'>').add(b'"').add(b',').add(b';');
 
@@ -143,7 +143,7 @@ impl ApiRequest {
 
     /// Returns the range that `page` and `per_page` select.
     pub(super) fn page(&self, default_size: usize) -> Result<Page, ContentError> {
-        if self.text("page").as_deref() == Some(UNKNOWN_PAGE) {
+        if self.text("link").as_deref() == Some("bound") {
             let message = "the length of this list is not known: follow the links to the next page";
             return Err(ContentError::Invalid(message.to_owned()));
         }
@@ -217,7 +217,18 @@ impl ApiRequest {
         }
 
         let number = page.skip / page.limit + 1;
-        let link = |relation: &str, target: usize| self.link(relation, &format!("page={target}"));
+        if number == PAGE_BOUND && rest != Rest::Nothing && !self.has("link") && !self.has("after")
+        {
+            return Err(ContentError::TooLarge(format!(
+                "the list has more than {PAGE_BOUND} pages: follow the Link header, or use a \
+                 larger per_page"
+            )));
+        }
+
+        let link = |relation: &str, target: usize| {
+            let marker = if target == PAGE_BOUND { "link=exact&" } else { "" };
+            self.link(relation, &format!("{marker}page={target}"))
+        };
         let next = || match cursor {
             // Some clients, such as go-github, take only the number from the link.
             Some(cursor) => {
@@ -229,7 +240,14 @@ impl ApiRequest {
         let mut links = match rest {
             Rest::Nothing => Vec::new(),
             Rest::Counted(total) => vec![next(), link("last", total.div_ceil(page.limit))],
-            Rest::Uncounted => vec![next(), self.link("last", &format!("page={UNKNOWN_PAGE}"))],
+            // A client that counts or reverses the list must fail. Without a link, it would take
+            // this page for the whole list.
+            Rest::Uncounted if asks_for_count(page) || number >= PAGE_BOUND => {
+                vec![next(), self.link("last", "link=bound&page=unknown")]
+            }
+            Rest::Uncounted => {
+                vec![next(), self.link("last", &format!("link=bound&page={PAGE_BOUND}"))]
+            }
         };
         if number > 1 {
             links.extend([link("prev", number - 1), link("first", 1)]);
@@ -239,7 +257,7 @@ impl ApiRequest {
 
     /// Links to the same request at another `position` in its list.
     fn link(&self, relation: &str, position: &str) -> String {
-        let kept = self.pairs().filter(|(key, _)| !matches!(*key, "page" | "after"));
+        let kept = self.pairs().filter(|(key, _)| !matches!(*key, "page" | "after" | "link"));
         let mut query: Vec<String> = kept.map(|(key, value)| format!("{key}={value}")).collect();
         query.push(position.to_owned());
         let target = format!("{}?{}", self.uri.path(), query.join("&"));

@@ -121,12 +121,14 @@ fn pages_are_bounded_and_linked() {
     let second = request("/c?path=a,b&page=2&per_page=500", &[]);
     let page = second.page(30).unwrap();
     assert_eq!(page, Page { skip: 500, limit: 500 });
-    let url = "http://h/c?path=a%2Cb&per_page=500&page";
-    let back = format!("<{url}=1>; rel=\"prev\", <{url}=1>; rel=\"first\"");
-    for (rest, last) in [(Rest::Counted(1_501), "4"), (Rest::Uncounted, "unknown")] {
+    let url = "http://h/c?path=a%2Cb&per_page=500";
+    let back = format!("<{url}&page=1>; rel=\"prev\", <{url}&page=1>; rel=\"first\"");
+    for (rest, last) in
+        [(Rest::Counted(1_501), "page=4"), (Rest::Uncounted, "link=bound&page=1000")]
+    {
         assert_eq!(
             second.page_links(page, rest, None).unwrap().unwrap(),
-            format!("<{url}=3>; rel=\"next\", <{url}={last}>; rel=\"last\", {back}")
+            format!("<{url}&page=3>; rel=\"next\", <{url}&{last}>; rel=\"last\", {back}")
         );
     }
 

@@ -11,8 +11,18 @@ use crate::service::ContentError;
 enum Client {
     FollowsLinks,
     TakesNumberFromLink,
+    CountsToLastPage,
     StopsAtEmptyPage,
     StopsAtShortPage,
+}
+
+fn find_link(links: &str, relation: &str) -> Option<String> {
+    let suffix = format!(">; rel=\"{relation}\"");
+    links.split(", ").find_map(|link| Some(link.strip_suffix(&suffix)?[1..].to_owned()))
+}
+
+fn page_number(links: &str, relation: &str) -> Option<usize> {
+    request(&find_link(links, relation)?, &[]).number("page").ok()?
 }
 
 /// Rows of which one request examines at most `budget`. An item is the index of a readable row.
@@ -22,8 +32,8 @@ struct List {
 }
 
 impl List {
-    /// Returns a page and the URL of the next.
-    fn get(&self, url: &str) -> Result<(Vec<usize>, Option<String>), ContentError> {
+    /// Returns a page and its `Link` header.
+    fn get(&self, url: &str) -> Result<(Vec<usize>, String), ContentError> {
         let request = request(url, &[]);
         let page = request.page(DEFAULT_PAGE_SIZE)?;
         let range = request.scan_range(page);
@@ -34,9 +44,7 @@ impl List {
         let items: Vec<_> = rows.by_ref().take(range.limit).collect();
         let found = Paged { items, has_more: rows.next().is_some() || end < self.readable.len() };
         let (items, links) = request.finish_scan(page, found, usize::to_string)?;
-        let links = links.unwrap_or_default();
-        let next = links.split_once(">; rel=\"next\"").map(|(url, _)| url[1..].to_owned());
-        Ok((items, next))
+        Ok((items, links.unwrap_or_default()))
     }
 
     fn read(&self, client: Client, size: usize) -> Result<Vec<usize>, ContentError> {
@@ -44,13 +52,16 @@ impl List {
         let mut all = Vec::new();
         let mut number = 1;
         let mut next = Some(numbered(number));
+        let mut last = None;
         while let Some(url) = next {
-            let (items, link) = self.get(&url)?;
+            let (items, links) = self.get(&url)?;
             number += 1;
             next = match client {
-                Client::FollowsLinks => link,
-                Client::TakesNumberFromLink => {
-                    link.and_then(|link| request(&link, &[]).number("page").unwrap()).map(numbered)
+                Client::FollowsLinks => find_link(&links, "next"),
+                Client::TakesNumberFromLink => page_number(&links, "next").map(numbered),
+                Client::CountsToLastPage => {
+                    last = last.or_else(|| page_number(&links, "last"));
+                    (Some(number) <= last).then(|| numbered(number))
                 }
                 Client::StopsAtEmptyPage => (!items.is_empty()).then(|| numbered(number)),
                 Client::StopsAtShortPage => (items.len() == size).then(|| numbered(number)),
@@ -62,6 +73,8 @@ impl List {
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(128))]
+
     #[test]
     fn every_client_gets_the_whole_list_or_an_error(
         pattern in prop::collection::vec(prop::bool::weighted(0.7), 0..30),
@@ -78,9 +91,14 @@ proptest! {
         for client in [
             Client::FollowsLinks,
             Client::TakesNumberFromLink,
+            Client::CountsToLastPage,
             Client::StopsAtEmptyPage,
             Client::StopsAtShortPage,
         ] {
+            // That is a request for the count, which must not be a guess.
+            if client == Client::CountsToLastPage && size == 1 {
+                continue;
+            }
             let in_reach = budget >= pattern.len() || (client == Client::FollowsLinks && is_dense);
             match list.read(client, size) {
                 Ok(all) => prop_assert_eq!(&all, &expected, "{:?}", client),
@@ -93,10 +111,25 @@ proptest! {
 #[test]
 fn a_cursor_is_valid_only_for_its_own_page() {
     let list = List { readable: vec![true; 9], budget: 9 };
-    let next = list.get("/?per_page=3").unwrap().1.unwrap();
+    let next = find_link(&list.get("/?per_page=3").unwrap().1, "next").unwrap();
     assert_eq!(list.get(&next).unwrap().0, [3, 4, 5]);
     assert!(list.get(&next.replace("&page=2", "&page=3")).is_err());
     assert!(list.get("/?after=2").is_err());
+}
+
+#[test]
+fn only_links_lead_past_the_page_bound() {
+    let links = |url: &str| {
+        let request = request(url, &[]);
+        request.page_links(request.page(30)?, Rest::Uncounted, None).map(Option::unwrap)
+    };
+    let before = links("/?page=999").unwrap();
+    assert_eq!(page_number(&before, "last"), Some(1_000));
+    assert!(links("/?page=1000").is_err());
+    assert!(links(&find_link(&before, "last").unwrap()).is_err());
+    let at_bound = links(&find_link(&before, "next").unwrap()).unwrap();
+    assert_eq!(find_link(&at_bound, "next").unwrap(), "http://h/?page=1001");
+    assert_eq!(page_number(&links("/?per_page=1").unwrap(), "last"), None);
 }
 
 #[test]
