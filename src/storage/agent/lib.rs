@@ -29,6 +29,7 @@ mod inventory;
 mod operation;
 mod operation_log;
 mod pack_checker;
+mod paused_git;
 mod peer_connector;
 mod pins;
 mod push;
@@ -283,6 +284,9 @@ pub async fn run(
     store.syncs = epochs.syncs();
     let agent = build_state(store, epochs, trusted_keys, admission, root.owner.clone(), &settings);
     agent.operation_log.spawn_writer(&agent.tasks, &agent.store, options.operation_log.max_size);
+    if let Err(error) = paused_git::resume_all(agent.store.layout.root()) {
+        tracing::warn!(%error, "cannot look for git processes that a previous agent paused");
+    }
     push::recover_interrupted(&agent).await;
     spawn_background_tasks(&agent, root.owner.clone(), settings.scan_interval).await;
     let store = Arc::clone(&agent.store);
