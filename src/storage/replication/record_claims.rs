@@ -17,28 +17,37 @@ use trued_rpc::AgentClient;
 /// Agents answer from memory. A silent one is skipped, because it must not block healing.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Returns the hosts that claim a record that the database lacks. No claim is authenticated.
-pub async fn find_unknown(
+/// What the replicas say about their records. No claim is authenticated.
+#[derive(Debug)]
+pub struct RecordClaims {
+    /// The hosts that claim a record that the database lacks.
+    pub unknown: Vec<Endpoint>,
+    /// How many hosts answered in time.
+    pub answers: usize,
+}
+
+pub async fn gather(
     db: &Database,
     agents: &AgentClient,
     id: RepositoryId,
     hosts: Vec<Endpoint>,
-) -> trued_db::Result<Vec<Endpoint>> {
+) -> trued_db::Result<RecordClaims> {
     let requests: Vec<_> = hosts.into_iter().map(|host| ask(agents, id, host)).collect();
-    let answers = join_all(requests).await;
-    let mut claims: Vec<_> = answers.into_iter().flatten().collect();
+    let mut claims: Vec<_> = join_all(requests).await.into_iter().flatten().collect();
+    let answers = claims.len();
+    claims.retain(|(_, version)| *version > 0);
     if !claims.is_empty()
         && let Some(known) = records::lineages(db, &[id]).await?.remove(&id)
     {
         claims.retain(|(_, version)| !known.includes(*version));
     }
-    Ok(claims.into_iter().map(|(host, _)| host).collect())
+    Ok(RecordClaims { unknown: claims.into_iter().map(|(host, _)| host).collect(), answers })
 }
 
+/// Returns the version of the host's record, or 0 if its replica has none.
 async fn ask(agents: &AgentClient, id: RepositoryId, host: Endpoint) -> Option<(Endpoint, i64)> {
     let query = InventoryQuery { since: 0, after: RepositoryId(id.0 - 1), limit: 1 };
     let request = agents.call(calls::ListInventory, &host, scope::Fileserver, &query);
     let entry = tokio::time::timeout(TIMEOUT, request).await.ok()?.ok()?.entries.pop()?;
-    let has_record = entry.repository == id && entry.present && entry.record_version > 0;
-    has_record.then_some((host, entry.record_version))
+    (entry.repository == id && entry.present).then_some((host, entry.record_version))
 }

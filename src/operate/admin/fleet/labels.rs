@@ -10,11 +10,12 @@ use crate::state::Admin;
 use crate::validate::MAX_REASON_BYTES;
 use std::collections::BTreeMap;
 use trued_api_types::{ChangeResponse, LabelRequest};
+use trued_db::storage::records::outbox;
 use trued_db::topology::fileservers;
 use trued_db::topology::labels::{self, LabelOwner, LabelUpdate, Relabelled};
 use trued_goals::session::Assumption;
 use trued_model::humanize::{format_count, truncate};
-use trued_model::id::RepositoryId;
+use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::labels::LabelChange;
 use trued_model::operator::Operator;
 
@@ -84,17 +85,31 @@ async fn change(
     let change = Change::new(&admin.db, &operator.name, update.reason, request.dry_run);
     let write = async {
         let relabelled = labels::update(&admin.db, &update).await?;
-        let message = describe(&relabelled, "now has");
+        let mut message = describe(&relabelled, "now has");
         let (Some(first), Some(last)) = (relabelled.first(), relabelled.last()) else {
             return Ok(unchanged(message));
         };
         if owner == LabelOwner::Repository {
             admin.storage.deliver_records(RepositoryId(first.id)..=RepositoryId(last.id)).await;
+            message += durability_notice(&outbox::progress(&admin.db, &ids).await?);
         }
         // The delivery may have revealed a record that the database lacks.
         Ok(changed(message + &notice + record_notice().await?))
     };
     change.apply(preview, write).await
+}
+
+/// Warns unless a majority of each repository's replicas has its record.
+fn durability_notice(progress: &[(RepositoryId, FileserverId, bool)]) -> &'static str {
+    let mut margins: BTreeMap<RepositoryId, i32> = BTreeMap::new();
+    for (id, _, is_due) in progress {
+        *margins.entry(*id).or_default() += if *is_due { -1 } else { 1 };
+    }
+    if margins.values().all(|margin| *margin > 0) {
+        return "";
+    }
+    "; this has not reached a majority of the replicas yet, so repeat it if the database is \
+     restored or fails over"
 }
 
 /// Looks up objects by name or ID. Returns the name of each, keyed by its ID.
@@ -148,5 +163,19 @@ fn describe(relabelled: &[Relabelled], verb: &str) -> String {
                 format_count(others.len(), "other")
             )
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn warns_unless_each_repository_has_a_majority() {
+        let replica = |id, is_due| (RepositoryId(id), FileserverId(1), is_due);
+        let mut progress = vec![replica(1, false), replica(2, false), replica(2, true)];
+        assert_ne!(durability_notice(&progress), "");
+        progress.push(replica(2, false));
+        assert_eq!(durability_notice(&progress), "");
     }
 }

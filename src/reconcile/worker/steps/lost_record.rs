@@ -14,11 +14,12 @@ use trued_model::record::{RecordLineage, RepositoryRecord, UNRECORDED_REFUSAL};
 use trued_replication::record_claims;
 use trued_runtime::recovery_key::{Opened, Purpose};
 
-/// Time for an agent to supply the record that it claims to have.
+/// Time for an agent or the store to supply its record.
 const PROOF_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Under strict rules, checks the reachable replicas. A copy's source may have missed a change.
-pub(super) async fn check_replicas(
+/// Under strict rules, checks the reachable replicas and the backup store. A copy's source may have
+/// missed a change.
+pub(super) async fn check_reachable(
     ctx: &ReplicaContext<'_>,
     snapshot: &RepositorySnapshot,
 ) -> Result<(), StepOutcome> {
@@ -32,7 +33,7 @@ pub(super) async fn check_replicas(
         .iter()
         .filter_map(|replica| snapshot.reachable_endpoint(replica.fileserver_id).ok())
         .collect();
-    for host in record_claims::find_unknown(db, ctx.agents(), id, hosts).await? {
+    for host in record_claims::gather(db, ctx.agents(), id, hosts).await?.unknown {
         let proof = tokio::time::timeout(PROOF_TIMEOUT, Box::pin(ctx.stored_replica(&host)));
         let Ok(Ok(Some(replica))) = proof.await else { continue };
         let text = replica.record.unwrap_or_default();
@@ -45,6 +46,19 @@ pub(super) async fn check_replicas(
             if records::lineages(db, &[id]).await?.is_empty() {
                 return Err(StepOutcome::failed(UNRECORDED_REFUSAL));
             }
+        }
+    }
+
+    // A store that fails must not block healing. Only the mark that the check leaves counts.
+    if let Some(store) = ctx.worker.stores.backup.clone().filter(|store| store.problem().is_none())
+    {
+        let keys = ctx.worker.recovery_keys.clone();
+        let backup = RepositoryBackup::new(store, keys, ctx.agents().fleet(), id);
+        let check = tokio::time::timeout(PROOF_TIMEOUT, Box::pin(check_store(db, &backup)));
+        if let Ok(Err(refusal)) = check.await
+            && records::lineages(db, &[id]).await?.is_empty()
+        {
+            return Err(refusal);
         }
     }
     Ok(())

@@ -37,7 +37,7 @@ pub(super) async fn run(step: StepContext<'_>) -> StepResult {
         return Err(StepOutcome::Unavailable("an operator requested an adoption".into()));
     }
 
-    Box::pin(lost_record::check_replicas(&ctx, &snapshot)).await?;
+    Box::pin(lost_record::check_reachable(&ctx, &snapshot)).await?;
     let (evidence, rejections) = evidence::gather(&ctx, &snapshot).await?;
     let restore = Restore { ctx: &ctx, snapshot, evidence, rejections };
     match rewind::pending(db, ctx.repository).await? {

@@ -183,8 +183,8 @@ async fn chains_that_are_deleted_while_the_marker_stays_become_due() {
 }
 
 #[tokio::test]
-async fn record_that_only_the_store_has_stops_a_backup_and_a_restore() {
-    for step in [Step::BackUp, Step::Restore] {
+async fn record_that_only_the_store_has_stops_a_backup_a_restore_and_a_copy() {
+    for step in [Step::BackUp, Step::Restore, Step::Replicate] {
         let mut fixture = Fixture::new().await;
         let fleet = &mut fixture.fleet;
         let id = fleet.repository.id;
@@ -195,9 +195,18 @@ async fn record_that_only_the_store_has_stops_a_backup_and_a_restore() {
         lost.version = 5;
         backup.write_record(&lost).await.unwrap();
         repositories::pin_head(fleet.db(), id).await.unwrap();
-        fleet.disks.lock().unwrap().replicas.clear();
-
-        fleet.enqueue_for(Subject::Repository(id), step, None, 1).await;
+        if step == Step::Replicate {
+            let lose_replica = "
+                DELETE FROM replicas
+                 WHERE fileserver_id = 3
+                RETURNING fileserver_id";
+            fleet.query_i64(lose_replica).await;
+            fleet.disks.lock().unwrap().replicas.remove(&("fs-3".to_owned(), id));
+            fleet.enqueue(step, Some(1), 3).await;
+        } else {
+            fleet.disks.lock().unwrap().replicas.clear();
+            fleet.enqueue_for(Subject::Repository(id), step, None, 1).await;
+        }
         let message = run_with_store(fleet, &[], Some(fixture.store.clone())).await;
         assert!(message.contains("rebuild` with backup.url"), "{message}");
         assert_eq!(backup.record().await.unwrap(), Some(lost));

@@ -9,19 +9,18 @@ mod adoption;
 mod lfs;
 mod refs;
 mod replicas;
+mod source_record;
 mod spread;
 
 pub use adoption::ForkAdoption;
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures::future::BoxFuture;
 use tokio::time::{Instant, timeout};
 use trued_db::DatabaseError;
 use trued_db::access::audit;
 use trued_db::policy::{branch_rules, fleet_settings};
-use trued_db::storage::records::{self, outbox};
 use trued_db::storage::repositories;
 use trued_db::storage::repositories::forking::{
     self, ForkOutcome, Siblings, SourceDetails, WrittenFork,
@@ -31,7 +30,7 @@ use trued_db::topology::labels::{self, LabelOwner};
 use trued_model::audit::AuditAction;
 use trued_model::checksum::Checksum;
 use trued_model::client::Client;
-use trued_model::fleet::{Fileserver, Health, Repository};
+use trued_model::fleet::Repository;
 use trued_model::hidden_refs::HiddenRefs;
 use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::labels::{LabelChange, Labels};
@@ -48,10 +47,6 @@ use super::quota::Account;
 use super::{CreateError, Creation, RepositoryCreator};
 use crate::push::forking::{ForkSource, find_refusal, read_source, run_hook};
 use crate::push::{AccessError, PushCoordinator};
-use crate::record_claims;
-
-/// Time for a controller to authenticate a record. It delivers records twice a second.
-const RECORD_CHECK_DELAY: Duration = Duration::from_secs(2);
 
 /// Repeats the authorization of a fork.
 pub trait ForkAccessCheck: std::fmt::Debug + Send + Sync {
@@ -194,7 +189,7 @@ impl RepositoryCreator {
         let creation = Creation::new(repository, &*self.placement, &fleet).await;
         let mut creation = creation.map_err(CreateError::from)?;
         if creation.rules.iter().any(|rule| rule.is_strict) {
-            Box::pin(self.check_source_record(options.source, &fleet)).await?;
+            Box::pin(source_record::check(self, options.source, &fleet)).await?;
         }
         let chosen = place_first(&creation)?;
 
@@ -240,38 +235,6 @@ impl RepositoryCreator {
             "repository forked"
         );
         Ok(created)
-    }
-
-    /// Refuses to inherit labels of which the database may have lost a change.
-    async fn check_source_record(
-        &self,
-        id: RepositoryId,
-        fleet: &[Fileserver],
-    ) -> Result<(), ForkError> {
-        let db = &self.database;
-        let replicas = repositories::replicas_of(db, &[id]).await?;
-        let hosts = fleet
-            .iter()
-            .filter(|host| host.health != Health::Offline && host.empty_since.is_none())
-            .filter(|host| replicas.iter().any(|replica| replica.fileserver_id == host.id))
-            .map(Fileserver::endpoint)
-            .collect();
-        let claims = record_claims::find_unknown(db, &self.agents, id, hosts).await?;
-        if claims.is_empty() {
-            return Ok(());
-        }
-        // Routers have no key. The delivery replaces a forgery, and reports any other record.
-        outbox::resend(db, &[id]).await?;
-        // As in a rebuild, a minority needs proof, or one bad fileserver could block forks forever.
-        if 2 * claims.len() <= replicas.len() {
-            tokio::time::sleep(RECORD_CHECK_DELAY).await;
-            if records::lineages(db, &[id]).await?.contains_key(&id) {
-                return Ok(());
-            }
-        }
-        let reason = "the source has labels or settings that the database lacks: try again; if \
-                      this lasts, `trued status` tells an admin what to run";
-        Err(ForkError::Unavailable(reason.to_owned()))
     }
 
     async fn describe_fork(

@@ -50,6 +50,20 @@ pub async fn resend(db: &Database, ids: &[RepositoryId]) -> Result<()> {
     tx.commit().await
 }
 
+/// Returns each replica of `ids`, and whether its record is due.
+pub async fn progress(
+    db: &Database,
+    ids: &[RepositoryId],
+) -> Result<Vec<(RepositoryId, FileserverId, bool)>> {
+    let sql = r"/* outbox::progress */
+        SELECT r.repository_id, r.fileserver_id, d.due_at IS NOT NULL
+          FROM replicas r
+          LEFT JOIN due_records d
+            ON d.fileserver_id = r.fileserver_id AND d.repository_id = r.repository_id
+         WHERE r.repository_id {IN $1}";
+    db.read(sql).bind(Ids::of(ids)).fetch_all().await
+}
+
 /// Returns the online fileservers on which a record of `ids` is due. There are none while a
 /// recovered fleet awaits its policy.
 pub async fn destinations(

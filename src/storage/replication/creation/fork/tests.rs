@@ -9,12 +9,13 @@ use axum::routing::{get, post, put};
 use bytes::Bytes;
 use std::future::ready;
 use std::os::unix::fs::PermissionsExt as _;
+use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio_util::task::TaskTracker;
 use trued_db::scratch::ScratchDatabase;
 use trued_model::ByteSize;
 use trued_model::branch_rules::BranchRule;
-use trued_model::fleet::ObjectFormat;
+use trued_model::fleet::{Fileserver, ObjectFormat};
 use trued_model::placement::{Placement, RuleResult, RuleResultsFuture, Selection};
 use trued_model::wire::{ForkResponse, ImportResponse, PackResponse, PackStats, RpcErrorCode};
 use trued_object_store::lfs::LfsObject;
@@ -377,43 +378,61 @@ impl Placement for StrictPlacement {
     }
 }
 
-#[tokio::test]
-async fn strict_rule_delays_a_fork_until_the_database_has_the_record_of_its_source() {
+/// Forks under a strict rule while the database has the record `version`, and the replicas have 7,
+/// 5 and 5. The statements of `controller` run whenever a record becomes due.
+async fn fork_strictly(version: i64, controller: &str, emptied: i64) -> Result<(), String> {
     let mut fixture = Fixture::new(3, None).await;
     fixture.creator.placement = Arc::new(StrictPlacement);
-    let error = fixture.fork(None).await.unwrap_err();
-    assert!(error.to_string().contains("that the database lacks"), "{error}");
-    let recover = "
+    let rewind = format!(
+        "UPDATE repositories
+            SET record_version = {version}"
+    );
+    let empty_disks = format!(
+        "UPDATE fileservers
+            SET empty_since = 1
+          WHERE id <= {emptied}"
+    );
+    let trigger = format!(
+        "CREATE TRIGGER controller AFTER INSERT ON due_records
+         BEGIN
+           {controller};
+         END"
+    );
+    for sql in [&*rewind.leak(), empty_disks.leak(), DELIVERS, trigger.leak()] {
+        trued_db::testing::query(&fixture.creator.database, sql).execute().await.unwrap();
+    }
+    fixture.fork(None).await.map(drop).map_err(|error| error.to_string())
+}
+
+const ABSENT: &str = "SELECT 1";
+const DELIVERS: &str = "DELETE FROM due_records";
+
+#[tokio::test]
+async fn claimed_record_stops_a_fork_only_if_it_is_authentic() {
+    let authenticates = "
         UPDATE repositories
-           SET record_version = 7
-        RETURNING id";
-    fixture.count(recover).await;
-    fixture.fork(None).await.unwrap();
+           SET record_version = 0;
+        DELETE FROM due_records";
+    for version in [1, 5] {
+        fork_strictly(version, DELIVERS, 0).await.unwrap();
+        let error = fork_strictly(version, authenticates, 0).await.unwrap_err();
+        assert!(error.contains("that the database lacks"), "{error}");
+    }
 }
 
 #[tokio::test]
-async fn record_of_a_minority_stops_a_fork_only_if_a_controller_authenticates_it() {
-    let lack_only_the_newest = "
-        UPDATE repositories
-           SET record_version = 5";
-    let controller = "
-        CREATE TRIGGER authenticate AFTER INSERT ON due_records
-        BEGIN
-          UPDATE repositories
-             SET record_version = 0;
-        END";
-    for is_authentic in [false, true] {
-        let mut fixture = Fixture::new(3, None).await;
-        fixture.creator.placement = Arc::new(StrictPlacement);
-        let setup = [lack_only_the_newest, "DELETE FROM due_records"];
-        for sql in setup.into_iter().chain(is_authentic.then_some(controller)) {
-            trued_db::testing::query(&fixture.creator.database, sql).execute().await.unwrap();
-        }
-        let result = fixture.fork(None).await;
-        if is_authentic {
-            assert!(result.unwrap_err().to_string().contains("that the database lacks"));
-        } else {
-            result.unwrap();
-        }
+async fn fork_needs_half_of_the_replicas_to_confirm_the_labels() {
+    let fails_on_claimant = "
+        DELETE FROM due_records
+         WHERE fileserver_id > 1";
+    let (agreed, unproven, unchecked, alone) = tokio::join!(
+        Box::pin(fork_strictly(7, ABSENT, 0)),
+        Box::pin(fork_strictly(5, fails_on_claimant, 0)),
+        Box::pin(fork_strictly(5, ABSENT, 0)),
+        Box::pin(fork_strictly(7, ABSENT, 2)),
+    );
+    assert_eq!((agreed, unproven), (Ok(()), Ok(())));
+    for error in [unchecked.unwrap_err(), alone.unwrap_err()] {
+        assert!(error.contains("too few replicas of the source"), "{error}");
     }
 }
