@@ -152,23 +152,36 @@ pub(crate) fn own_and_reaped_cpu_time() -> Duration {
 
 /// CPU time of the server's exited and running processes.
 fn server_cpu_time(pid: i32) -> Option<Duration> {
-    let exited = sum_ticks(&read_stat(&pid.to_string(), "postgres")?, REAPED_TICKS);
-    let processes = std::fs::read_dir("/proc")
-        .ok()?
-        .filter_map(|entry| entry.ok()?.file_name().into_string().ok());
-    let running = processes
-        .filter(|name| name.bytes().all(|byte| byte.is_ascii_digit()))
-        .filter_map(|name| {
-            let fields = read_stat(&name, "postgres")?;
-            (fields.get(PARENT_PID).copied() == u64::try_from(pid).ok())
-                .then(|| sum_ticks(&fields, OWN_TICKS))
-        });
-    Some(exited + running.sum::<Duration>())
+    let root = u32::try_from(pid).ok()?;
+    let reaped = || Some(sum_ticks(&read_stat(&pid.to_string(), "postgres")?, REAPED_TICKS));
+    between_exits(reaped, || tree_cpu_time(root))
+}
+
+/// Repeats `scan` until `reaped` is the same before and after it. A child that exits during a scan
+/// can be missed, and its whole lifetime would be charged to the next interval.
+fn between_exits(
+    mut reaped: impl FnMut() -> Option<Duration>,
+    mut scan: impl FnMut() -> Duration,
+) -> Option<Duration> {
+    const MAX_SCANS: usize = 100;
+    (0..MAX_SCANS).find_map(|_| {
+        let before = reaped()?;
+        let total = scan();
+        (reaped()? == before).then_some(total)
+    })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn scan_during_which_a_child_exits_is_repeated() {
+        let mut reaped = [0, 400, 400, 400].into_iter().map(Duration::from_secs);
+        let mut scans = [1, 401].into_iter().map(Duration::from_secs);
+        let total = between_exits(|| reaped.next(), || scans.next().unwrap());
+        assert_eq!(total, Some(Duration::from_secs(401)));
+    }
 
     #[test]
     fn parses_stat_with_spaces_and_parentheses_in_name() {
