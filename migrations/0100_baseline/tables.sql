@@ -157,10 +157,10 @@ CREATE TABLE observations (
 CREATE TABLE traffic (
     minute        BIGINT NOT NULL,  -- start of the minute in which the requests ended
     fileserver_id BIGINT NOT NULL,  -- fileserver that served them
-    dimension     TEXT NOT NULL,    -- repository, user, address or operation
+    dimension     TEXT NOT NULL,    -- `repository`, `user`, `address` or `operation`
     name          TEXT NOT NULL,    -- repository ID, user, address or operation
     bucket        BIGINT NOT NULL,  -- the agent's ID for these totals; a restart begins new ones
-    repository_id BIGINT,           -- NULL for other dimensions
+    repository_id BIGINT,           -- NULL unless `dimension` is `repository`
     requests      BIGINT NOT NULL,  -- number of requests
     cpu_ms        BIGINT NOT NULL,  -- CPU time of git
     bytes         BIGINT NOT NULL,  -- bytes sent and received
@@ -576,7 +576,7 @@ CREATE INDEX bases_by_source ON bases (source_id, fork_id);
 CREATE TABLE replicas (
     repository_id     BIGINT NOT NULL REFERENCES repositories (id),  -- repository
     fileserver_id     BIGINT NOT NULL REFERENCES fileservers (id),  -- fileserver
-    -- creating, live, leaving (serves reads and votes, but does not count) or removing
+    -- `creating`, `live`, `leaving` (serves reads and votes, but is not countable) or `removing`
     state             TEXT NOT NULL
         CHECK (state IN ('creating', 'live', 'leaving', 'removing')),
     version           BIGINT,                           -- last known version
@@ -600,7 +600,7 @@ CREATE TABLE replicas (
     repacked_at       BIGINT,                           -- last repack
     copied_from       BIGINT,                           -- source fileserver while creating, so a retry can resume
     base_id           TEXT,                             -- base that the replica links, if any
-    shared_bytes      BIGINT NOT NULL DEFAULT 0,        -- the part of bytes that belongs to the base
+    shared_bytes      BIGINT NOT NULL DEFAULT 0,        -- the part of `bytes` in a fork's base
     CHECK ((checksum IS NULL) = (checksum_key IS NULL)),
     PRIMARY KEY (repository_id, fileserver_id)
 ) /* WITHOUT ROWID */;

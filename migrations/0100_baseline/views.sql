@@ -21,8 +21,7 @@ CREATE VIEW zone_evenness AS
          END AS uneven_from
     FROM repositories p;
 
---- The fileservers that rules were last known to forbid for a repository, whether or not they have
---- a replica.
+--- Each row is the last known verdict of one rule, even if the fileserver has no replica.
 CREATE VIEW forbidden_placements AS
   SELECT p.id AS repository_id, v.fileserver_id, v.goal, v.strict
     FROM repositories p
@@ -226,7 +225,8 @@ CREATE VIEW expirable_backup_chains AS
           OR (SELECT p.id FROM repositories p
                WHERE p.id = c.repository_id AND p.removed_at IS NULL) IS NULL);
 
---- Live replicas that count towards the replication factor, whether in sync or not.
+--- A replica counts if it is live and its fileserver has `counts_for_replication` in
+--- `fileserver_status`. It need not be in sync.
 CREATE VIEW countable_replicas AS
   SELECT r.repository_id, r.fileserver_id,
          (SELECT f.rack_id FROM fileservers f WHERE f.id = r.fileserver_id) AS rack_id,
@@ -456,10 +456,9 @@ CREATE VIEW spread_options AS
 --
 -- A replica that a strict rule forbids can stand in only for an allowed one that must go anyway. So it
 -- stays until the allowed replicas meet the factor, and no allowed replica is trimmed in its place.
---- Replicas on online fileservers that their repository does not need, because enough others are
---- countable, in sync and online. Replicas in state `removing` are also included. **Each row is
---- surplus on its own:** with four replicas and a replication factor of 3, the view returns all
---- four.
+--- A replica on an online fileserver is surplus if enough others are countable, in sync and online,
+--- or if its state is `removing`. **Each row is surplus on its own:** with four replicas and a
+--- replication factor of 3, the view returns all four.
 ---
 --- - `repository_id`, `fileserver_id`, `state`, `bytes`: the replica
 --- - `intent`, `percent_used`: its fileserver's intent, and the used percentage of its bytes or
@@ -549,9 +548,8 @@ CREATE VIEW forbidden_copies AS
 
 -- The location of each countable replica, for placement rules. Other replicas are being replaced
 -- anyway, and moving them as well would create a surplus.
---- Removed repositories are excluded.
----
---- The size is the repository's.
+--- Only countable replicas are listed, and removed repositories are excluded. `bytes` is the size
+--- of the repository's largest replica.
 CREATE VIEW placements AS
   SELECT p.id AS repository_id, p.name AS repository, p.owner, p.parent_id, p.bytes, p.replication_factor,
          f.id AS fileserver_id, f.name AS fileserver, k.name AS rack, k.zone,
@@ -581,7 +579,7 @@ CREATE VIEW possible_placements AS
 --- - `bytes`: what a repair that copies would move: the goal's `bytes` column, or else the
 ---   repository's size
 --- - `wait_reason`, `waiting_on`: such as `fileserver_at_limit` or `no_source`, and the blocking
----   fileserver, rack or circuit breaker.
+---   fileserver, rack or circuit breaker
 --- - `opened_at`, `next_at`: when it was first returned, and the earliest next attempt
 --- - `tries`, `ineffective`: failed attempts, and successful attempts without effect
 CREATE VIEW open_findings AS
@@ -601,14 +599,15 @@ CREATE VIEW open_findings AS
     LEFT JOIN fileservers f ON f.id = n.fileserver_id
     LEFT JOIN racks k ON k.id = f.rack_id;
 
---- The rows of `open_findings` that have a repair. `ORDER BY priority DESC, finding_id` with a
---- `LIMIT` is cheap.
+--- The rows of `open_findings` where `repair IS NOT NULL`, with the same columns.
+--- `ORDER BY priority DESC, finding_id` with a `LIMIT` is cheap.
 CREATE VIEW repair_backlog AS
   SELECT *
     FROM open_findings
    WHERE repair IS NOT NULL;
 
---- The severity is NULL once the goal is deleted, and the name once the repository is purged.
+--- The columns mean the same as in `open_findings`. `severity` is NULL if the goal was deleted.
+--- `repository` is NULL if the repository was purged.
 CREATE VIEW closed_findings AS
   SELECT h.id AS finding_id, h.goal, g.severity, h.repair, h.priority, h.subject,
          h.repository_id, COALESCE(p.removed_name, p.name) AS repository,

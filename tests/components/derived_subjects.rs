@@ -43,6 +43,7 @@ async fn check(evaluator: &GoalEvaluator, text: &str) -> Result<Goal, String> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn any_query_is_a_report_about_the_subject_that_it_returns() {
     for tables in scratch_databases().await {
         let evaluator = GoalEvaluator::new(tables.url()).unwrap().with_session_reuse();

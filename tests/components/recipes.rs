@@ -163,7 +163,7 @@ async fn replication_factor_follows_load_and_converges() {
         (4, 3, vec![(0..15, 50)], None),
         // Losing fileservers lowers nothing.
         (3, 8, vec![(0..15, 50)], None),
-        // The last day's peak holds the factor, which then falls as far as the default.
+        // The last day's peak holds the factor, which then falls as far as `min`.
         (10, 5, vec![(1_400..1_401, 4)], None),
         (10, 8, vec![(1_441..1_442, 50), (600..601, 3)], Some(4)),
         (10, 8, vec![(1_441..1_442, 50)], Some(3)),

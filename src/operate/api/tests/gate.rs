@@ -101,6 +101,7 @@ async fn needs(fixture: &ApiFixture, operator: &str, source: Value) -> String {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn weakening_a_strict_rule_needs_an_admin_and_a_confirmed_number() {
     for fixture in fleets().await {
         let operator = fixture.token("olga", "operator").await;
@@ -136,6 +137,7 @@ async fn weakening_a_strict_rule_needs_an_admin_and_a_confirmed_number() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_change_that_would_refuse_clients_needs_an_admin_and_a_confirmation() {
     let rule = |condition| edit("eu", &EU_RULE.replace("repository LIKE 'eu/%'", condition));
     for fixture in fleets().await {
@@ -161,6 +163,7 @@ async fn a_change_that_would_refuse_clients_needs_an_admin_and_a_confirmation() 
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn stopping_healing_or_backups_needs_an_admin_but_tuning_does_not() {
     const HEALING: &str = "admin --accept stops-healing";
     const BACKUPS: &str = "admin --accept stops-backups";

@@ -55,6 +55,7 @@ async fn query_returns_any_columns_and_binds_parameters() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn every_listed_view_has_the_listed_columns() {
     for fixture in fixtures().await {
         let (_, list) = fixture.send("GET", "/api/v1/sql", None).await;

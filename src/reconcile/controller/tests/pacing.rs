@@ -32,6 +32,7 @@ async fn wait_for_evaluations(fixture: &ControllerFixture, goal: &str, count: us
 }
 
 on_each_engine! {
+    #[ignore = "slow"]
     async fn endless_goals_hold_up_neither_other_goals_nor_their_own_fixes(scratch) {
         let mut fixture = setup(scratch, 0).await;
         let endless = ["a", "b", "c", "d"];

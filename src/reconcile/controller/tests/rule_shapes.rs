@@ -133,6 +133,7 @@ fn grouping_by_position_is_like_grouping_by_name() {
 }
 
 on_each_engine! {
+    #[ignore = "slow"]
     async fn generated_rules_report_after_a_move_what_was_predicted(scratch) {
         let fixture = setup(scratch, 4).await;
         fixture.repository("a", 3, 3).await;

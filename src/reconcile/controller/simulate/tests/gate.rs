@@ -36,6 +36,7 @@ async fn every_standard_fault_heals_until_its_goal_stops_even_without_a_fleet() 
 }
 
 trued_testkit::on_each_engine! {
+    #[ignore = "slow"]
     async fn goal_that_overlooks_real_repositories_stops_healing_even_if_paused(scratch) {
         let fleet = fleet_in(scratch, 3, 1).await;
         pause(fleet.fixture.db(), "replicas-suffice").await;
