@@ -42,7 +42,12 @@ async fn assert_effect(fixture: &ApiFixture, route: &str, body: Value, expected:
     dry_run["dry_run"] = json!(true);
     let predicted = notice(fixture, route, dry_run).await;
     assert!(predicted.contains(expected), "{route} {body}: {predicted}");
-    assert_eq!(notice(fixture, route, body).await, predicted);
+    // The fixture delivers no records.
+    let warning = "this has not reached a majority of the replicas yet, so repeat it if the \
+                   database is restored or fails over; ";
+    let reported = notice(fixture, route, body).await;
+    assert_eq!(reported.contains(warning), route == "POST /labels/repositories", "{reported}");
+    assert_eq!(reported.replace(warning, ""), predicted);
 }
 
 #[tokio::test]
