@@ -5,11 +5,12 @@ use std::time::{Duration, Instant};
 use trued_db::Database;
 use trued_db::access::component_status::{dependency_errors, heartbeats};
 use trued_db::access::components::{self, KeyStatus};
-use trued_model::grant::Component;
+use trued_model::grant::{Component, Role};
 use trued_runtime::clock::DatabaseClock;
 use trued_runtime::periodic::Ticker;
 use trued_runtime::shutdown::Shutdown;
 
+use crate::allocator;
 use crate::dependencies::Dependencies;
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
@@ -56,6 +57,9 @@ impl Heartbeat {
                 }
                 // After a failure, the previous reading stays in use.
                 let _ = self.clock.sync(self.db.now()).await;
+                if self.component.role == Role::Controller {
+                    tokio::task::spawn_blocking(allocator::trim);
+                }
             }
             if let Err(problem) = self.check_key().await {
                 tracing::error!(component = self.component.id, "{problem}; shutting down");
