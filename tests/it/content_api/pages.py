@@ -59,6 +59,9 @@ def every_client_gets_whole_lists():
     for path in ["/tags", "/git/refs/tags", "/commits", "/contents"]:
         links = api.send("GET", f"{path}?per_page=2").expect(200).headers.get("link")
         assert '&page=2>; rel="last"' in links, links
+    api.commit("main", {"c": "c", "d": "d"}).expect(201)
+    links = api.send("GET", "/commits/main?per_page=1").expect(200).headers.get("link")
+    assert '&page=2>; rel="last"' in links, links
 
     for client, path, expected in lists:
         first = client.send("GET", f"{path}?per_page=1").expect(200)

@@ -467,6 +467,7 @@ impl NewCommit {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Changes {
     pub files: Paged<FileChange>,
+    pub file_count: usize,
     pub additions: u64,
     pub deletions: u64,
 }

@@ -49,7 +49,7 @@ pub(super) async fn between(
     }
 
     let files = Paged { items, has_more: total > wanted.end };
-    let mut changes = Changes { files, additions: 0, deletions: 0 };
+    let mut changes = Changes { files, file_count: total, additions: 0, deletions: 0 };
     let Some(record) = record else {
         git.finish().await?;
         return if total == 0 { Ok(changes) } else { Err(unexpected_output("diff-tree").into()) };

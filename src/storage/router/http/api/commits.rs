@@ -284,14 +284,14 @@ async fn show(context: Context) -> Result<Reply, ContentError> {
     let Answer::Commit { commit, changes: Some(changes) } = answer else {
         return Err(unexpected_answer());
     };
-    let Changes { additions, deletions, .. } = changes;
+    let Changes { file_count, additions, deletions, .. } = changes;
     let has_more = changes.files.has_more;
     // A root commit removes nothing.
     let old = commit.parents.first().cloned().unwrap_or_default();
     let mut described = CommitJson::new(&context.url, *commit);
     described.stats = Some(LineCounts { additions, deletions, total: additions + deletions });
     described.files = Some(ChangedFile::all(&context.url, &old, &described.sha, changes));
-    context.json_page(&described, page, Rest::new(has_more, None))
+    context.json_page(&described, page, Rest::new(has_more, Some(file_count)))
 }
 
 /// Resolves `.`, `..` and repeated slashes, as git does in a pathspec.

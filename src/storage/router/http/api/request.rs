@@ -216,6 +216,12 @@ impl ApiRequest {
             )));
         }
 
+        // Clients take a guess for the count, and a `last` without a number for a count of one.
+        if asks_for_count(page) && rest == Rest::Uncounted {
+            let message = "the list is too long to count: use a per_page of 2 or more";
+            return Err(ContentError::TooLarge(message.to_owned()));
+        }
+
         let number = page.skip / page.limit + 1;
         if number == PAGE_BOUND && rest != Rest::Nothing && !self.has("link") && !self.has("after")
         {
@@ -242,7 +248,7 @@ impl ApiRequest {
             Rest::Counted(total) => vec![next(), link("last", total.div_ceil(page.limit))],
             // A client that counts or reverses the list must fail. Without a link, it would take
             // this page for the whole list.
-            Rest::Uncounted if asks_for_count(page) || number >= PAGE_BOUND => {
+            Rest::Uncounted if number >= PAGE_BOUND => {
                 vec![next(), self.link("last", "link=bound&page=unknown")]
             }
             Rest::Uncounted => {

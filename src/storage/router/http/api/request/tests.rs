@@ -87,7 +87,8 @@ proptest! {
         let expected: Vec<_> = (0..list.readable.len()).filter(|row| list.readable[*row]).collect();
         let fits = size.min(expected.len()) <= MAX_PAGE_SIZE;
         let fills_page = |rows: &[bool]| rows.iter().filter(|row| **row).count() >= size;
-        let is_dense = scale == 1 && pattern.windows(budget).all(fills_page);
+        // A page of one item needs the count, and so a scan of the whole list.
+        let is_dense = scale == 1 && size > 1 && pattern.windows(budget).all(fills_page);
         for client in [
             Client::FollowsLinks,
             Client::TakesNumberFromLink,
@@ -95,10 +96,6 @@ proptest! {
             Client::StopsAtEmptyPage,
             Client::StopsAtShortPage,
         ] {
-            // That is a request for the count, which must not be a guess.
-            if client == Client::CountsToLastPage && size == 1 {
-                continue;
-            }
             let in_reach = budget >= pattern.len() || (client == Client::FollowsLinks && is_dense);
             match list.read(client, size) {
                 Ok(all) => prop_assert_eq!(&all, &expected, "{:?}", client),
@@ -129,7 +126,7 @@ fn only_links_lead_past_the_page_bound() {
     assert!(links(&find_link(&before, "last").unwrap()).is_err());
     let at_bound = links(&find_link(&before, "next").unwrap()).unwrap();
     assert_eq!(find_link(&at_bound, "next").unwrap(), "http://h/?page=1001");
-    assert_eq!(page_number(&links("/?per_page=1").unwrap(), "last"), None);
+    assert!(links("/?per_page=1").is_err());
 }
 
 #[test]
