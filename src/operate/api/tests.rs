@@ -87,7 +87,7 @@ async fn fixture_on(scratch: ScratchDatabase) -> ApiFixture {
             file_watcher: None,
             review_slots: Arc::default(),
             trigger: ReconcileTrigger::new(),
-            storage: Arc::new(AcceptingStorage),
+            storage: Arc::new(AcceptingStorage(scratch.database().clone())),
             fleet: FLEET.into(),
             component_id: "c-1".into(),
             checksum_key: identity.checksum_key,

@@ -121,6 +121,12 @@ impl Definitions {
         self.placement_rules().into_iter().filter(|rule| !rule.is_relational()).collect()
     }
 
+    /// Whether one of the [`Self::row_rules`] is strict. An invalid strict rule counts as one.
+    pub fn has_strict_row_rules(&self) -> bool {
+        self.row_rules().iter().any(|rule| rule.is_strict)
+            || self.invalid_rules.iter().any(|rule| rule.is_strict)
+    }
+
     /// Returns the placement rules that can judge a step only by its result.
     pub fn relational_rules(&self) -> Vec<Arc<Goal>> {
         self.placement_rules().into_iter().filter(|rule| rule.is_relational()).collect()

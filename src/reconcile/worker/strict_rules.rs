@@ -20,16 +20,11 @@ use crate::outcome::StepOutcome;
 pub(crate) struct StrictRules(Vec<RuleResult>);
 
 impl StrictRules {
-    pub(crate) fn exist(definitions: &Definitions) -> bool {
-        definitions.row_rules().iter().any(|rule| rule.is_strict)
-            || definitions.invalid_rules.iter().any(|rule| rule.is_strict)
-    }
-
     pub(crate) fn are_needed(definitions: &Definitions, step: Step) -> bool {
         let Some(effect) = step.properties().placement else { return false };
         match effect.strict_rule_check {
             StrictRuleCheck::Never => false,
-            StrictRuleCheck::IfAny => Self::exist(definitions),
+            StrictRuleCheck::IfAny => definitions.has_strict_row_rules(),
             StrictRuleCheck::Always => true,
         }
     }

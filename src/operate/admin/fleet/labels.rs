@@ -5,10 +5,13 @@ use crate::change::{Change, changed, unchanged};
 use crate::content::recovery;
 use crate::content::strict_rules::{self, Proposed};
 use crate::error::AdminError;
+use crate::loaded_goals::fresh_definitions;
 use crate::lookup::{find_active_repository, find_fileserver_in};
 use crate::state::Admin;
 use crate::validate::MAX_REASON_BYTES;
 use std::collections::BTreeMap;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
 use trued_api_types::{ChangeResponse, LabelRequest};
 use trued_db::storage::records::outbox;
 use trued_db::topology::fileservers;
@@ -21,6 +24,8 @@ use trued_model::operator::Operator;
 
 /// Maximum number of objects per request, which bounds its transaction.
 const MAX_OBJECTS: usize = 1_000;
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(8);
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 pub async fn change_fileservers(
     admin: &Admin,
@@ -61,7 +66,16 @@ async fn change(
 
     let planned = labels::preview(&admin.db, &update).await?;
     let preview = describe(&planned, "would have");
+    let confirm = || async {
+        if owner == LabelOwner::Fileserver || request.dry_run {
+            return Ok(());
+        }
+        let ids: Vec<_> = objects.keys().copied().map(RepositoryId).collect();
+        deliver(admin, &ids).await
+    };
     if planned.is_empty() {
+        // This may be the retry of a change that reached only the database.
+        confirm().await?;
         return Ok(unchanged(preview));
     }
     let ids: Vec<_> = planned.iter().map(|object| object.id).collect();
@@ -85,13 +99,10 @@ async fn change(
     let change = Change::new(&admin.db, &operator.name, update.reason, request.dry_run);
     let write = async {
         let relabelled = labels::update(&admin.db, &update).await?;
-        let mut message = describe(&relabelled, "now has");
-        let (Some(first), Some(last)) = (relabelled.first(), relabelled.last()) else {
+        confirm().await?;
+        let message = describe(&relabelled, "now has");
+        if relabelled.is_empty() {
             return Ok(unchanged(message));
-        };
-        if owner == LabelOwner::Repository {
-            admin.storage.deliver_records(RepositoryId(first.id)..=RepositoryId(last.id)).await;
-            message += durability_notice(&outbox::progress(&admin.db, &ids).await?);
         }
         // The delivery may have revealed a record that the database lacks.
         Ok(changed(message + &notice + record_notice().await?))
@@ -99,17 +110,34 @@ async fn change(
     change.apply(preview, write).await
 }
 
-/// Warns unless a majority of each repository's replicas has its record.
-fn durability_notice(progress: &[(RepositoryId, FileserverId, bool)]) -> &'static str {
+/// Sends the records of `ids`, which are sorted, to their replicas.
+///
+/// Under strict rules, fails unless a majority stores them. If the database lost such a change,
+/// nothing would keep the old labels from placing data.
+async fn deliver(admin: &Admin, ids: &[RepositoryId]) -> Result<(), AdminError> {
+    let (Some(&first), Some(&last)) = (ids.first(), ids.last()) else { return Ok(()) };
+    let needs_majority = fresh_definitions(admin).await?.has_strict_row_rules();
+    let deadline = Instant::now() + DELIVERY_TIMEOUT;
+    while Instant::now() < deadline {
+        admin.storage.deliver_records(first..=last).await;
+        if !needs_majority || is_durable(&outbox::progress(&admin.db, ids).await?) {
+            return Ok(());
+        }
+        sleep(RETRY_INTERVAL).await;
+    }
+    let message = "the labels are in effect, but a majority of the replicas has not stored them, \
+                   so a restore or failover of the database could lose them";
+    Err(AdminError::unavailable(message)
+        .hint("fix what `trued status` reports, and repeat the change until it succeeds"))
+}
+
+/// Whether a majority of each repository's replicas has its record.
+fn is_durable(progress: &[(RepositoryId, FileserverId, bool)]) -> bool {
     let mut margins: BTreeMap<RepositoryId, i32> = BTreeMap::new();
     for (id, _, is_due) in progress {
         *margins.entry(*id).or_default() += if *is_due { -1 } else { 1 };
     }
-    if margins.values().all(|margin| *margin > 0) {
-        return "";
-    }
-    "; this has not reached a majority of the replicas yet, so repeat it if the database is \
-     restored or fails over"
+    margins.values().all(|margin| *margin > 0)
 }
 
 /// Looks up objects by name or ID. Returns the name of each, keyed by its ID.
@@ -171,11 +199,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn warns_unless_each_repository_has_a_majority() {
+    fn each_repository_needs_a_majority() {
         let replica = |id, is_due| (RepositoryId(id), FileserverId(1), is_due);
         let mut progress = vec![replica(1, false), replica(2, false), replica(2, true)];
-        assert_ne!(durability_notice(&progress), "");
+        assert!(!is_durable(&progress));
         progress.push(replica(2, false));
-        assert_eq!(durability_notice(&progress), "");
+        assert!(is_durable(&progress));
     }
 }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use trued_admin::Simulator;
 use trued_admin::storage::{ForkOrder, RefOutcome, Storage};
 use trued_db::Database;
+use trued_db::storage::records::outbox;
 use trued_db::storage::repositories::forking::ForkOutcome;
 use trued_goals::{Goal, SqlEngine};
 use trued_model::Timestamp;
@@ -90,7 +91,7 @@ fn sample_answer(query: &ContentQuery) -> Answer {
 pub(super) const RUNNING_AGENT: &str = "https://running:7090";
 
 /// Accepts every change but a fork, and stores nothing. Every repository has refs.
-pub(super) struct AcceptingStorage;
+pub(super) struct AcceptingStorage(pub(super) Database);
 
 impl Storage for AcceptingStorage {
     fn replica_path(&self, fileserver: &Fileserver, id: RepositoryId) -> String {
@@ -175,7 +176,12 @@ impl Storage for AcceptingStorage {
         Box::pin(async { Ok(1) })
     }
 
-    fn deliver_records(&self, _: RangeInclusive<RepositoryId>) -> BoxFuture<'_, ()> {
-        Box::pin(async {})
+    fn deliver_records(&self, ids: RangeInclusive<RepositoryId>) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            for fileserver in outbox::destinations(&self.0, &ids).await.unwrap() {
+                let due = outbox::due(&self.0, fileserver, &ids).await.unwrap();
+                outbox::acknowledge(&self.0, fileserver, &due).await.unwrap();
+            }
+        })
     }
 }

@@ -42,12 +42,32 @@ async fn assert_effect(fixture: &ApiFixture, route: &str, body: Value, expected:
     dry_run["dry_run"] = json!(true);
     let predicted = notice(fixture, route, dry_run).await;
     assert!(predicted.contains(expected), "{route} {body}: {predicted}");
-    // The fixture delivers no records.
-    let warning = "this has not reached a majority of the replicas yet, so repeat it if the \
-                   database is restored or fails over; ";
-    let reported = notice(fixture, route, body).await;
-    assert_eq!(reported.contains(warning), route == "POST /labels/repositories", "{reported}");
-    assert_eq!(reported.replace(warning, ""), predicted);
+    assert_eq!(notice(fixture, route, body).await, predicted);
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn label_change_and_its_retry_fail_until_a_majority_stores_it() {
+    let mut fixture = super::fixture().await;
+    seed(&fixture).await;
+    let db = fixture.api.admin.db.clone();
+    let label = async |fixture: &ApiFixture, region: &str| {
+        let body = json!({ "names": ["b"], "set": { "region": region } });
+        fixture.send("POST", "/api/v1/labels/repositories", Some(body)).await.0
+    };
+    let sql = "UPDATE fileservers SET empty_since = 1 WHERE name <> 'fs-1'";
+    query(&db, sql).execute().await.unwrap();
+    assert_eq!(label(&fixture, "us").await, 200, "no strict rule needs the majority");
+
+    declare(&mut fixture, OUTSIDE).await;
+    for _ in 0..2 {
+        assert_eq!(label(&fixture, "eu").await, 503);
+    }
+    query(&db, "UPDATE fileservers SET empty_since = NULL WHERE name = 'fs-2'")
+        .execute()
+        .await
+        .unwrap();
+    assert_eq!(label(&fixture, "eu").await, 200);
 }
 
 #[tokio::test]

@@ -142,7 +142,7 @@ impl ReplicaContext<'_> {
     }
 
     pub(super) fn has_strict_rules(&self) -> bool {
-        StrictRules::exist(self.definitions)
+        self.definitions.has_strict_row_rules()
     }
 
     pub(super) fn agents(&self) -> &AgentClient {
