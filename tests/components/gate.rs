@@ -96,7 +96,7 @@ impl Fleet {
             file_watcher: None,
             review_slots: Arc::default(),
             trigger: ReconcileTrigger::new(),
-            storage: Arc::new(doubles::AcceptingStorage),
+            storage: Arc::new(doubles::AcceptingStorage(db.clone())),
             fleet: "fleet".into(),
             component_id: "c".into(),
             checksum_key: ChecksumKey { id: 1, secret: [7; 32] },

@@ -29,7 +29,7 @@ pub async fn serve(db: &Database, tasks: &Shutdown) -> String {
         file_watcher: None,
         review_slots: Arc::default(),
         trigger: ReconcileTrigger::new(),
-        storage: Arc::new(AcceptingStorage),
+        storage: Arc::new(AcceptingStorage(db.clone())),
         fleet: "fleet".into(),
         component_id: "ctl-1".into(),
         checksum_key: ChecksumKey { id: 1, secret: [7; 32] },

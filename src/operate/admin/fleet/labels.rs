@@ -9,21 +9,27 @@ use crate::loaded_goals::fresh_definitions;
 use crate::lookup::{find_active_repository, find_fileserver_in};
 use crate::state::Admin;
 use crate::validate::MAX_REASON_BYTES;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use trued_api_types::{ChangeResponse, LabelRequest};
+use trued_db::Database;
 use trued_db::storage::records::outbox;
+use trued_db::storage::repositories;
 use trued_db::topology::fileservers;
 use trued_db::topology::labels::{self, LabelOwner, LabelUpdate, Relabelled};
 use trued_goals::session::Assumption;
-use trued_model::humanize::{format_count, truncate};
-use trued_model::id::{FileserverId, RepositoryId};
+use trued_model::fleet::ReplicaState;
+use trued_model::humanize::{format_count, format_list, truncate};
+use trued_model::id::RepositoryId;
 use trued_model::labels::LabelChange;
 use trued_model::operator::Operator;
 
 /// Maximum number of objects per request, which bounds its transaction.
 const MAX_OBJECTS: usize = 1_000;
+/// Repositories that a warning names.
+const MAX_NAMED: usize = 5;
+/// Allows for several slow deliveries, and is well below the timeout of the CLI.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(8);
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -66,17 +72,17 @@ async fn change(
 
     let planned = labels::preview(&admin.db, &update).await?;
     let preview = describe(&planned, "would have");
-    let confirm = || async {
+    let is_strict =
+        owner == LabelOwner::Repository && fresh_definitions(admin).await?.has_strict_row_rules();
+    let confirm = |message: String| async {
         if owner == LabelOwner::Fileserver || request.dry_run {
-            return Ok(());
+            return Ok(message);
         }
-        let ids: Vec<_> = objects.keys().copied().map(RepositoryId).collect();
-        deliver(admin, &ids).await
+        deliver(admin, &objects, is_strict, message).await
     };
     if planned.is_empty() {
         // This may be the retry of a change that reached only the database.
-        confirm().await?;
-        return Ok(unchanged(preview));
+        return Ok(unchanged(confirm(preview).await?));
     }
     let ids: Vec<_> = planned.iter().map(|object| object.id).collect();
     let assumption = match owner {
@@ -88,56 +94,83 @@ async fn change(
     };
     let notice = strict_rules::notice(admin, Proposed::Change(assumption)).await?;
     let ids: Vec<_> = ids.into_iter().map(RepositoryId).collect();
-    let record_notice = || async {
-        match owner {
-            LabelOwner::Fileserver => Ok(""),
-            LabelOwner::Repository => recovery::notice(admin, &ids).await,
-        }
-    };
-    let preview = preview + &notice + record_notice().await?;
+    let mut preview = preview + &notice;
+    if owner == LabelOwner::Repository {
+        preview += recovery::notice(admin, &ids).await?;
+    }
 
     let change = Change::new(&admin.db, &operator.name, update.reason, request.dry_run);
     let write = async {
         let relabelled = labels::update(&admin.db, &update).await?;
-        confirm().await?;
         let message = describe(&relabelled, "now has");
         if relabelled.is_empty() {
-            return Ok(unchanged(message));
+            return Ok(unchanged(confirm(message).await?));
         }
-        // The delivery may have revealed a record that the database lacks.
-        Ok(changed(message + &notice + record_notice().await?))
+        Ok(changed(confirm(message + &notice).await?))
     };
     change.apply(preview, write).await
 }
 
-/// Sends the records of `ids`, which are sorted, to their replicas.
+/// Sends the repositories' records to their replicas, and appends any warning to `message`.
 ///
 /// Under strict rules, fails unless a majority stores them. If the database lost such a change,
 /// nothing would keep the old labels from placing data.
-async fn deliver(admin: &Admin, ids: &[RepositoryId]) -> Result<(), AdminError> {
-    let (Some(&first), Some(&last)) = (ids.first(), ids.last()) else { return Ok(()) };
-    let needs_majority = fresh_definitions(admin).await?.has_strict_row_rules();
+async fn deliver(
+    admin: &Admin,
+    names: &BTreeMap<i64, String>,
+    is_strict: bool,
+    mut message: String,
+) -> Result<String, AdminError> {
+    let ids: Vec<_> = names.keys().copied().map(RepositoryId).collect();
+    let (Some(&first), Some(&last)) = (ids.first(), ids.last()) else { return Ok(message) };
     let deadline = Instant::now() + DELIVERY_TIMEOUT;
-    while Instant::now() < deadline {
-        admin.storage.deliver_records(first..=last).await;
-        if !needs_majority || is_durable(&outbox::progress(&admin.db, ids).await?) {
-            return Ok(());
-        }
+    admin.storage.deliver_records(first..=last).await;
+    let mut lacking = without_majority(&admin.db, &ids).await?;
+    while is_strict && !lacking.is_empty() && Instant::now() < deadline {
         sleep(RETRY_INTERVAL).await;
+        // One by one, because the range may hold a backlog of other records.
+        for &id in &lacking {
+            if Instant::now() >= deadline {
+                break;
+            }
+            admin.storage.deliver_records(id..=id).await;
+        }
+        lacking = without_majority(&admin.db, &lacking).await?;
     }
-    let message = "the labels are in effect, but a majority of the replicas has not stored them, \
-                   so a restore or failover of the database could lose them";
-    Err(AdminError::unavailable(message)
-        .hint("fix what `trued status` reports, and repeat the change until it succeeds"))
+
+    // The delivery may have revealed a record that the database lacks.
+    message += recovery::notice(admin, &ids).await?;
+    if lacking.is_empty() {
+        return Ok(message);
+    }
+    let lacking: Vec<_> = lacking.iter().filter_map(|id| names.get(&id.0)).collect();
+    let message = format!(
+        "{message}; no majority of the replicas of {} has stored this yet, so a restore or \
+         failover of the database could lose it",
+        format_list(&lacking, MAX_NAMED)
+    );
+    if is_strict {
+        let hint = "fix what `trued status` reports, and repeat the change until it succeeds";
+        return Err(AdminError::unavailable(message).hint(hint));
+    }
+    Ok(message)
 }
 
-/// Whether a majority of each repository's replicas has its record.
-fn is_durable(progress: &[(RepositoryId, FileserverId, bool)]) -> bool {
+/// Returns those of `ids` whose record is not on a majority of their complete replicas.
+async fn without_majority(
+    db: &Database,
+    ids: &[RepositoryId],
+) -> trued_db::Result<Vec<RepositoryId>> {
+    let replicas = repositories::replicas_of(db, ids).await?;
+    let progress: BTreeSet<_> = outbox::progress(db, ids).await?.into_iter().collect();
     let mut margins: BTreeMap<RepositoryId, i32> = BTreeMap::new();
-    for (id, _, is_due) in progress {
-        *margins.entry(*id).or_default() += if *is_due { -1 } else { 1 };
+    for replica in replicas.iter().filter(|replica| replica.state != ReplicaState::Creating) {
+        // An agent that has lost the replica accepts its record without storing it.
+        let is_stored = replica.checksum.is_some()
+            && progress.contains(&(replica.repository_id, replica.fileserver_id, false));
+        *margins.entry(replica.repository_id).or_default() += if is_stored { 1 } else { -1 };
     }
-    margins.values().all(|margin| *margin > 0)
+    Ok(ids.iter().copied().filter(|id| margins.get(id).is_none_or(|margin| *margin <= 0)).collect())
 }
 
 /// Looks up objects by name or ID. Returns the name of each, keyed by its ID.
@@ -191,19 +224,5 @@ fn describe(relabelled: &[Relabelled], verb: &str) -> String {
                 format_count(others.len(), "other")
             )
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn each_repository_needs_a_majority() {
-        let replica = |id, is_due| (RepositoryId(id), FileserverId(1), is_due);
-        let mut progress = vec![replica(1, false), replica(2, false), replica(2, true)];
-        assert!(!is_durable(&progress));
-        progress.push(replica(2, false));
-        assert!(is_durable(&progress));
     }
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use trued_db::storage::records::{self, outbox};
 use trued_db::storage::repositories;
-use trued_model::fleet::{Fileserver, Health};
+use trued_model::fleet::{Fileserver, Health, ReplicaState};
 use trued_model::id::RepositoryId;
 
 use super::{ForkError, RepositoryCreator};
@@ -27,7 +27,8 @@ pub(super) async fn check(
 ) -> Result<(), ForkError> {
     let db = &creator.database;
     let ids = [source];
-    let replicas = repositories::replicas_of(db, &ids).await?;
+    let mut replicas = repositories::replicas_of(db, &ids).await?;
+    replicas.retain(|replica| replica.state != ReplicaState::Creating);
     let needed = replicas.len().div_ceil(2);
     let hosts: Vec<_> = fleet
         .iter()

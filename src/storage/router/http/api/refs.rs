@@ -15,7 +15,9 @@ use super::inputs::{self, EXPECTED_HEAD};
 use super::links::{Link, ObjectLink};
 use super::placeholders::{BranchPlaceholders, NodePlaceholders};
 use super::reply::{self, Reply};
-use super::request::{DEFAULT_PAGE_SIZE, Rest, WHOLE_LIST, counting_range, cut_page};
+use super::request::{
+    DEFAULT_PAGE_SIZE, Rest, WHOLE_LIST, asks_for_count, counting_range, cut_page,
+};
 use super::routes::{Payload, Route};
 use super::tags::TargetObject;
 use crate::service::ContentError;
@@ -230,7 +232,7 @@ async fn list_branches(context: Context) -> Result<Reply, ContentError> {
         let branches = short_branches(&context, items).await?;
         selected.extend(branches.into_iter().filter(|branch| branch.protected == wanted));
         let exceeds_page = selected.len() > page.skip + page.limit;
-        if exceeds_page || !has_more {
+        if (exceeds_page && !asks_for_count(page)) || !has_more {
             let rest = Rest::new(exceeds_page, (!has_more).then_some(selected.len()));
             let shown: Vec<_> = selected.into_iter().skip(page.skip).take(page.limit).collect();
             return context.json_page(&shown, page, rest);
