@@ -414,7 +414,8 @@ fn assert_set_validates_every_value_first(up: &LocalFleet) {
         assert_eq!(state(), before);
     }
     let text = output_text(&set("v", "3"));
-    assert!(text.contains("points at refs/heads/v\n3 replicas"), "{text}");
+    assert!(text.contains("points at refs/heads/v; that branch does not exist"), "{text}");
+    assert!(text.contains("\n3 replicas"), "{text}");
 }
 
 fn assert_needing_an_admin_exits_4(up: &LocalFleet) {

@@ -83,7 +83,10 @@ fn api_updates_head_and_refs_on_all_replicas() {
             "{result:#}"
         );
 
+        let printed = up.run_ok(&["repo", "set", "thing", "--head", "mad", "--dry-run"]);
+        assert!(printed.contains("does not exist"), "{printed}");
         let printed = up.run_ok(&["repo", "set", "thing", "--head", "made", "--reason", "a test"]);
+        assert!(!printed.contains("does not exist"), "{printed}");
         assert!(printed.contains("refs/heads/made"), "{printed}");
         let shown = git_client_ok(&source, &["ls-remote", "-q", "--symref", &url, "HEAD"]);
         assert!(

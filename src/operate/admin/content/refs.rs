@@ -15,6 +15,7 @@ use trued_model::audit::AuditAction;
 use trued_model::checksum::RefTarget;
 use trued_model::operator::Operator;
 use trued_model::refname;
+use trued_model::wire::content::{Answer, ContentQuery, Page};
 use trued_model::wire::push::{RefCommand, RefName};
 
 /// Maximum ref updates per request. A push allows more.
@@ -43,7 +44,8 @@ pub async fn set_head(
     };
 
     let change = Change::new(&admin.db, &operator.name, request.reason.as_deref(), request.dry_run);
-    let preview = format!("HEAD of {} would point at {branch}", repository.name);
+    let notice = unborn_notice(admin, &repository.name, &branch).await;
+    let preview = format!("HEAD of {} would point at {branch}{notice}", repository.name);
     let write = async {
         let result = admin.storage.set_head(repository.id, &operator.name, &branch).await;
         // Audit failures too: the update may have been committed despite the error.
@@ -51,10 +53,20 @@ pub async fn set_head(
         let detail = json!({ "id": repository.id, "branch": branch, "error": error });
         change.record(AuditAction::RepoSetHead, &repository.name, detail).await?;
         result?;
-        let message = format!("HEAD of {} points at {branch}", repository.name);
+        let message = format!("HEAD of {} points at {branch}{notice}", repository.name);
         Ok(changed(message))
     };
     change.apply(preview, write).await
+}
+
+/// Warns if `branch` does not exist. Like git, trued allows that, because it may be pushed later.
+async fn unborn_notice(admin: &Admin, repository: &str, branch: &str) -> &'static str {
+    let query = ContentQuery::Refs { prefix: branch.into(), page: Page { skip: 0, limit: 1 } };
+    let Some(Answer::Refs(found)) = admin.storage.query(repository, query).await else { return "" };
+    if found.items.iter().any(|entry| entry.name.0 == branch.as_bytes()) {
+        return "";
+    }
+    "; that branch does not exist, so clones check out nothing until it is pushed"
 }
 
 /// Updates refs that have their expected old values.

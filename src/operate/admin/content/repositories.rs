@@ -23,7 +23,7 @@ use trued_db::storage::{quarantine, repositories, scrubs};
 use trued_db::topology::labels::{self, LabelOwner};
 use trued_model::audit::AuditAction;
 use trued_model::fleet::{
-    Availability, Fileserver, Health, Replica, ReplicaState, Repository, quorum,
+    Availability, Fileserver, Health, Intent, Replica, ReplicaState, Repository, quorum,
 };
 use trued_model::goal::GoalEvent;
 use trued_model::humanize::format_count;
@@ -293,7 +293,12 @@ pub async fn set_replication_factor(
         format_count(request.replication_factor, "replica"),
         repository.replication_factor
     );
-    let notice = recovery::notice(admin, &[repository.id]).await?;
+    let mut notice = recovery::notice(admin, &[repository.id]).await?.to_owned();
+    let fleet = fileservers_by_id(admin).await?;
+    let serving = fleet.values().filter(|fileserver| fileserver.intent == Intent::Serve).count();
+    if serving < request.replication_factor as usize {
+        notice += "; too few fileservers are in service for that many";
+    }
     let write = async {
         let detail =
             json!({ "was": repository.replication_factor, "is": request.replication_factor });
@@ -316,7 +321,7 @@ pub async fn set_replication_factor(
         );
         Ok(changed(message))
     };
-    change.apply(preview, write).await
+    change.apply(preview + &notice, write).await
 }
 
 /// Schedules a scrub of every replica and returns without waiting.

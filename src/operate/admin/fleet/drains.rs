@@ -8,6 +8,7 @@ pub(crate) mod progress;
 use crate::change::{Change, changed, unchanged};
 use crate::error::AdminError;
 use crate::forecasts::{self, Outlook};
+use crate::loaded_goals::fresh_definitions;
 use crate::lookup::find_fileserver;
 use crate::state::Admin;
 use blockers::{RepairObstacles, find_blockers, repair_obstacles, unreachable_blocker};
@@ -107,6 +108,10 @@ pub async fn evacuate(
             for DrainBlocker { subject, reason } in find_blockers(admin, fileserver).await? {
                 let _ = write!(message, "\n{}  blocked by {subject}: {reason}", fileserver.name);
             }
+        }
+        if !fresh_definitions(admin).await?.placement_rules().is_empty() {
+            message += "\nplacement rules were not checked: `trued plan --evacuate` shows whether \
+                        they block the evacuation";
         }
         Ok(unchanged(message))
     };

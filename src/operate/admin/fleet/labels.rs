@@ -156,7 +156,7 @@ async fn deliver(
     Ok(message)
 }
 
-/// Returns those of `ids` whose record is not on a majority of their complete replicas.
+/// Returns those of `ids` whose record is not on a majority of their voting replicas.
 async fn without_majority(
     db: &Database,
     ids: &[RepositoryId],
@@ -164,7 +164,10 @@ async fn without_majority(
     let replicas = repositories::replicas_of(db, ids).await?;
     let progress: BTreeSet<_> = outbox::progress(db, ids).await?.into_iter().collect();
     let mut margins: BTreeMap<RepositoryId, i32> = BTreeMap::new();
-    for replica in replicas.iter().filter(|replica| replica.state != ReplicaState::Creating) {
+    for replica in replicas
+        .iter()
+        .filter(|replica| matches!(replica.state, ReplicaState::Live | ReplicaState::Leaving))
+    {
         // An agent that has lost the replica accepts its record without storing it.
         let is_stored = replica.checksum.is_some()
             && progress.contains(&(replica.repository_id, replica.fileserver_id, false));

@@ -46,6 +46,23 @@ async fn assert_effect(fixture: &ApiFixture, route: &str, body: Value, expected:
 }
 
 #[tokio::test]
+async fn changes_warn_of_what_may_keep_them_from_working() {
+    let mut fixture = super::fixture().await;
+    seed(&fixture).await;
+    fixture.add_fileservers(4).await;
+    declare(&mut fixture, OUTSIDE).await;
+    let body = json!({ "fileservers": ["fs-1"], "dry_run": true });
+    let (_, response) = fixture.send("POST", "/api/v1/drains", Some(body)).await;
+    assert!(response.to_string().contains("trued plan --evacuate"), "{response}");
+
+    for factor in [4, 5] {
+        let body = json!({ "replication_factor": factor });
+        let said = notice(&fixture, "PUT /repositories/b/replication-factor", body).await;
+        assert_eq!(said.contains("too few fileservers"), factor == 5, "{said}");
+    }
+}
+
+#[tokio::test]
 #[ignore = "slow"]
 async fn label_change_and_its_retry_fail_until_a_majority_stores_it() {
     let mut fixture = super::fixture().await;

@@ -113,7 +113,8 @@ impl Source {
         let config =
             settings::load(global, &[Flag::new("--from", "backup.url", args.from.clone())])?;
         let store = trued_server::stores::backup_store(&config)?.ok_or_else(|| {
-            CliError::usage("no backup store is configured").hint("pass --from or set backup.url")
+            CliError::usage("no backup store is configured for this command")
+                .hint("pass --from or set backup.url")
         })?;
 
         let mut fleets = trued_backup::fleets(&store).await?;

@@ -28,7 +28,7 @@ pub(super) async fn check(
     let db = &creator.database;
     let ids = [source];
     let mut replicas = repositories::replicas_of(db, &ids).await?;
-    replicas.retain(|replica| replica.state != ReplicaState::Creating);
+    replicas.retain(|replica| matches!(replica.state, ReplicaState::Live | ReplicaState::Leaving));
     let needed = replicas.len().div_ceil(2);
     let hosts: Vec<_> = fleet
         .iter()
