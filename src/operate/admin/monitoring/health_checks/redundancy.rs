@@ -28,10 +28,16 @@ pub(super) fn outage_impact(inputs: &HealthInputs<'_>) -> Option<String> {
     if is_all_healthy(inputs) {
         return Some("no repository is affected".to_owned());
     }
-    let degraded = &inputs.repositories?.degraded;
+    let counts = inputs.repositories?;
+    let degraded = &counts.degraded;
+    let worse = match counts.read_only.count + counts.unavailable.count {
+        0 => String::new(),
+        count => format!("{} read-only or unavailable; ", format_number(count)),
+    };
     // An in-doubt push can block a repository that counts as degraded.
     let writable = if inputs.ahead_of_database.is_empty() { " but still writable" } else { "" };
-    (degraded.count > 0).then(|| format!("degraded{writable}: {}", format_examples(degraded)))
+    (degraded.count > 0)
+        .then(|| format!("{worse}degraded{writable}: {}", format_examples(degraded)))
 }
 
 /// Describes what trued is doing about offline fileservers.
@@ -117,7 +123,8 @@ pub(super) fn restoration(inputs: &HealthInputs<'_>) -> Option<String> {
     };
 
     let queued = format_count(total - running, "repair");
-    Some(format!("restoring replicas: {queued} queued, {running} running{outlook}"))
+    let state = if blocked.is_some() && running == 0 { "waiting to restore" } else { "restoring" };
+    Some(format!("{state} replicas: {queued} queued, {running} running{outlook}"))
 }
 
 #[cfg(test)]
@@ -165,6 +172,11 @@ mod tests {
         assert_eq!(outage_impact(&behind).unwrap(), "degraded: demo");
         let writable = outage_impact(&current).unwrap();
         assert_eq!(writable, "degraded but still writable: demo");
+
+        let read_only = RepositoryGroup { count: 4, examples: Vec::new() };
+        let mixed = RepositoryCounts { read_only, ..counts.clone() };
+        let impact = outage_impact(&HealthInputs { repositories: Some(&mixed), ..current });
+        assert_eq!(impact.unwrap(), format!("4 read-only or unavailable; {writable}"));
     }
 
     #[test]

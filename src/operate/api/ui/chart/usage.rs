@@ -51,7 +51,7 @@ pub fn cache_hits(traffic: &[Timed<TrafficTotals>]) -> Chart {
 pub fn backlog(points: &[Timed<i64>]) -> Chart {
     let series = vec![Series::of(points, "findings", "amber", Shape::Steps, |count| Some(*count))];
     let peak = points.iter().map(|point| point.value).max().unwrap_or(0);
-    let summary = format!("Peak of {}", format_number(peak));
+    let summary = format!("Peak of {} sampled", format_number(peak));
     Chart::over(points, "backlog", "Backlog", &summary, Unit::Count, series)
 }
 
@@ -76,8 +76,8 @@ pub fn load(points: &[Timed<Option<FileserverMinute>>]) -> Chart {
     let series = Series::of(points, "load average", "blue", Shape::Line, |sample| {
         sample.map(|sample| sample.load)
     });
-    let summary = match series.values.iter().flatten().max() {
-        Some(peak) => format!("Peak of {}.{}", peak / 1_000, peak % 1_000 / 100),
+    let summary = match series.values.iter().flatten().max().map(|peak| (peak + 50) / 100) {
+        Some(tenths) => format!("Peak of {}.{} sampled", tenths / 10, tenths % 10),
         None => NO_HEARTBEAT.to_owned(),
     };
     Chart::over(points, "load", "Load", &summary, Unit::Load, vec![series])
