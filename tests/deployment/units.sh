@@ -157,6 +157,8 @@ END
 
 admin() { on ctl-1 trued --url http://127.0.0.1:7080 "$@"; }
 
+has_pending_key() { [ -n "$(on "$1" find /var/lib -name '*.joining')" ]; }
+
 has_restarted() { [ "$(properties "$1" NRestarts)" = 1 ] && [ "$(properties "$1" ActiveState)" = active ]; }
 
 # --- the test -----------------------------------------------------------------------
@@ -182,9 +184,13 @@ say "starting the units"
 configure ctl-1
 configure rt-1
 on ctl-1 trued init --credentials /var/lib/trued/controller/credentials.json >"$work/tokens"
-on ctl-1 systemctl enable --quiet --now trued-serve
 join ctl-1 worker WORKER
 join rt-1 router ROUTER
+# The router's first join is interrupted, so the next one must replace a file inside the sandbox.
+on rt-1 systemctl start --no-block trued-router@1
+wait_until "the router has saved its key" has_pending_key rt-1
+on rt-1 systemctl stop trued-router@1
+on ctl-1 systemctl enable --quiet --now trued-serve
 for host in fs-1 fs-2 fs-3; do
     on "$host" install -d -o trued -g trued -m 0700 "/srv/trued/$host"
     # With a capacity, the fleet's health does not depend on how full this machine's disk is.
