@@ -126,3 +126,17 @@ async fn lagging_replicas_are_listed_within_the_grace_period() {
         fixture.scratch.close().await;
     }
 }
+
+#[tokio::test]
+async fn fleet_utilization_omits_offline_disks_on_every_page() {
+    let fixture = super::fixture().await;
+    fixture.add_fileservers(2).await;
+    let fill = "UPDATE fileservers SET disk_used = capacity / 2 WHERE name = 'fs-1'";
+    trued_db::testing::query(&fixture.api.admin.db, fill).execute().await.unwrap();
+    set_health(&fixture, "fs-2", Health::Offline, false, None).await;
+    for (path, expected) in [("/", "<b>50 %</b>"), ("/fileservers", "2 racks, 50 % full.")] {
+        let page = get(&fixture, path).await;
+        assert!(page.contains(expected), "{page}");
+    }
+    fixture.scratch.close().await;
+}

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use trued_admin::Admin;
 use trued_admin::fleet::fileservers;
 use trued_admin::monitoring::status;
-use trued_api_types::{FileserverDetails, FleetStatus};
+use trued_api_types::{CapacitySummary, FileserverDetails, FleetStatus};
 use trued_model::fleet::{Health, Intent};
 use trued_model::humanize::{format_count, format_number, percent};
 use trued_model::{ByteSize, Timestamp};
@@ -127,7 +127,7 @@ pub async fn list(
     let now = admin.db.now().await?;
     page(&FileserversPage {
         layout: PageLayout::new("/fileservers", &user),
-        summary: fleet_summary(&all),
+        summary: fleet_summary(&all, &status.capacity),
         now,
         status,
         by: colouring.as_str().to_owned(),
@@ -157,7 +157,7 @@ fn group_by_rack(all: &[FileserverDetails]) -> Vec<RackGroup> {
     racks.into_iter().map(|(name, servers)| RackGroup { name, servers }).collect()
 }
 
-fn fleet_summary(all: &[FileserverDetails]) -> String {
+fn fleet_summary(all: &[FileserverDetails], capacity: &CapacitySummary) -> String {
     let online = all.iter().filter(|server| server.row.health == Health::Online).count();
     let mut domains = format_count(group_by_rack(all).len(), "rack");
     let zones: BTreeSet<_> = all.iter().filter_map(|server| server.row.zone.as_deref()).collect();
@@ -167,7 +167,7 @@ fn fleet_summary(all: &[FileserverDetails]) -> String {
     format!(
         "{online} of {} online, in {domains}, {} % full.",
         format_count(all.len(), "fileserver"),
-        utilization(all)
+        capacity.utilization()
     )
 }
 
