@@ -12,7 +12,6 @@ mod cpu;
 mod dispatch;
 mod forks;
 mod goals;
-mod growth;
 mod herd;
 mod isolated_runtime;
 mod loss;

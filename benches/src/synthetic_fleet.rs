@@ -66,23 +66,6 @@ pub async fn reference_time(db: &Database) -> Result<Timestamp> {
     }
 }
 
-/// Returns the number of repositories in the synthetic fleet, or `None` if there is none or a loss
-/// scenario has run on it.
-pub async fn pristine_size(db: &Database) -> Result<Option<i64>> {
-    read(
-        db,
-        r"/* synthetic_fleet::pristine_size */
-          SELECT value
-            FROM counters
-           WHERE name = 'repositories'
-             AND EXISTS (SELECT 1 FROM fleet WHERE fleet_id = $1)
-             AND NOT EXISTS (SELECT 1 FROM goal_states)",
-    )
-    .bind(FLEET_ID)
-    .optional_scalar()
-    .await
-}
-
 impl SyntheticFleet {
     /// Creates the fleet in an empty database, reporting the number of repositories after each
     /// batch.

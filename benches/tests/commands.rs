@@ -61,28 +61,7 @@ fn every_benchmark_reports_results() {
         assert!(number(goal, "/median_ms") > 0.0 && goal["name"].is_string());
         assert!(number(goal, "/rows") >= 0.0 && number(goal, "/cpu_ms") >= 0.0);
     }
-    let growth = bench(&database, "growth --repositories 900,300 --rounds 1");
-    let sizes = [0, 1].map(|size| integer(&growth, &format!("/sizes/{size}/repositories")));
-    assert_eq!(sizes, [Some(300), Some(900)]);
-    assert_eq!(
-        growth["growth"].as_array().map(Vec::len),
-        Some(trued_goals::builtin::FILES.len() + 3)
-    );
-    assert!(number(&growth, "/growth/0/ms/1") > 0.0 && growth["growth"][0]["slope"].is_number());
-    let kept = format!("sqlite:{}", directory.path().join("kept.db").display());
-    let growth = bench(&kept, "growth --repositories 300,200 --rounds 1 --keep");
-    assert_eq!(integer(&growth, "/sizes/1/repositories"), Some(300));
-    assert!(
-        number(&bench(&kept, "goals --rounds 1"), "/total/median_ms") > 0.0,
-        "the largest fleet should be kept"
-    );
-    let again = bench(&kept, "growth --repositories 300 --rounds 1 --keep");
-    assert_eq!(
-        integer(&again, "/sizes/0/repositories"),
-        Some(300),
-        "the kept fleet should be reused"
-    );
-    let own = bench(&kept, "goals --rounds 1 goals/pushes-finish.sql");
+    let own = bench(&database, "goals --rounds 1 goals/pushes-finish.sql");
     assert_eq!(own["goals"].as_array().map(Vec::len), Some(1));
     let rounds = bench(&database, "dispatch --open 20,200 --due 20 --rounds 3");
     assert!(

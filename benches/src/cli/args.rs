@@ -41,9 +41,6 @@ pub enum Benchmark {
         #[command(flatten)]
         database: BenchDatabaseArgs,
     },
-    /// Measure how the cost of built-in goals scales with fleet size, using one scratch database at
-    /// a time.
-    Growth(GrowthBenchArgs),
     /// Measure dispatch rounds with small and large backlogs, each in a scratch database.
     Dispatch {
         /// Numbers of open findings.
@@ -127,24 +124,6 @@ pub struct SmallRepositoriesArgs {
     /// The `trued` binary to measure. Default: the one next to `trued-bench`.
     #[arg(long, visible_alias = "binary", value_name = "FILE")]
     pub trued: Option<PathBuf>,
-}
-
-#[derive(Debug, Args)]
-pub struct GrowthBenchArgs {
-    /// Fleet sizes in repositories. 38 million need 50 GB on PostgreSQL.
-    #[arg(long, value_delimiter = ',', default_value = "10000,100000,1000000")]
-    #[arg(value_parser = clap::value_parser!(i64).range(1..=1_000_000_000), value_name = "N,…")]
-    pub repositories: Vec<i64>,
-    /// Evaluations per goal.
-    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=1000))]
-    #[arg(value_name = "N")]
-    pub rounds: u32,
-    /// Generate the largest fleet in the given database, which must be empty, and keep it for
-    /// other benchmarks. An existing fleet of that size is reused.
-    #[arg(long)]
-    pub keep: bool,
-    #[command(flatten)]
-    pub database: BenchDatabaseArgs,
 }
 
 #[derive(Debug, Args)]

@@ -1,17 +1,13 @@
 //! Generates synthetic fleets, runs benchmarks and prints their results.
 
 use super::args::{
-    BenchDatabaseArgs, Benchmark, ContentBenchArgs, ForkBenchArgs, GrowthBenchArgs, LossBenchArgs,
-    PushBenchArgs, RoutingBenchArgs, SmallRepositoriesArgs, SyntheticFleetArgs,
+    BenchDatabaseArgs, Benchmark, ContentBenchArgs, ForkBenchArgs, LossBenchArgs, PushBenchArgs,
+    RoutingBenchArgs, SmallRepositoriesArgs, SyntheticFleetArgs,
 };
-use super::tables::{
-    dispatch_table, figure_table, goals_table, growth_table, loss_table, measurement_table,
-};
+use super::tables::{dispatch_table, figure_table, goals_table, loss_table, measurement_table};
 use crate::agents::AgentBehaviour;
-use crate::synthetic_fleet::{self, SyntheticFleet};
-use crate::{
-    content, dispatch, forks, goals, growth, herd, loss, pushes, routing, small_repositories,
-};
+use crate::synthetic_fleet::SyntheticFleet;
+use crate::{content, dispatch, forks, goals, herd, loss, pushes, routing, small_repositories};
 use anyhow::Context as _;
 use serde_json::json;
 use std::path::PathBuf;
@@ -22,7 +18,6 @@ use trued_cli::output::{self, format_number};
 use trued_cli::settings;
 use trued_db::Database;
 use trued_db::scratch::ScratchDatabase;
-use trued_db::topology::fileservers;
 use trued_server::database;
 
 pub async fn run(global: &GlobalArgs, benchmark: Benchmark) -> anyhow::Result<Exit> {
@@ -34,15 +29,6 @@ pub async fn run(global: &GlobalArgs, benchmark: Benchmark) -> anyhow::Result<Ex
             selected.retain(|goal| goal.name.contains(&only));
             let costs = goals::measure(&db, rounds, &selected).await?;
             output::print_value(global.output, &costs, || goals_table(&costs))?;
-        }
-        Benchmark::Growth(args) => {
-            let sizes = measure_growth(global, args).await?;
-            let grown = growth::summarize(&sizes);
-            output::print_value(
-                global.output,
-                &json!({ "growth": grown, "sizes": sizes }),
-                || growth_table(&sizes, &grown),
-            )?;
         }
         Benchmark::Dispatch { open, due, rounds, database } => {
             let mut costs = Vec::new();
@@ -215,58 +201,6 @@ fn postgres_server(
 ) -> anyhow::Result<Option<String>> {
     let url = settings::database_url(global, database_args.database_url.as_deref())?;
     Ok(Some(url).filter(|url| !url.starts_with("sqlite:")))
-}
-
-/// Measures one fleet at a time to limit disk usage. Each uses a scratch database, except that
-/// `keep` puts the largest in the selected database.
-async fn measure_growth(
-    global: &GlobalArgs,
-    args: GrowthBenchArgs,
-) -> anyhow::Result<Vec<growth::FleetSizeCosts>> {
-    let GrowthBenchArgs { mut repositories, rounds, keep, database } = args;
-    let database_args = &database;
-    repositories.sort_unstable();
-    let kept = match repositories.pop_if(|_| keep) {
-        Some(largest) => Some((largest, open_kept_database(global, database_args, largest).await?)),
-        None => None,
-    };
-    let report_progress = |generated| eprintln!("{} repositories", format_number(generated));
-    let mut sizes = Vec::new();
-    for repositories in repositories {
-        let scratch = scratch_database(global, database_args).await?;
-        growth::create_fleet(scratch.database(), repositories, report_progress).await?;
-        sizes.push(growth::measure(scratch.database(), repositories, rounds).await?);
-        scratch.close().await;
-    }
-    if let Some((repositories, db)) = kept {
-        if synthetic_fleet::pristine_size(&db).await?.is_none() {
-            growth::create_fleet(&db, repositories, report_progress).await?;
-        }
-        sizes.push(growth::measure(&db, repositories, rounds).await?);
-        db.close().await;
-    }
-    Ok(sizes)
-}
-
-/// Opens and migrates the database for `--keep`. It must be empty or contain a fleet of this size,
-/// which is checked before any measurement starts.
-async fn open_kept_database(
-    global: &GlobalArgs,
-    database_args: &BenchDatabaseArgs,
-    repositories: i64,
-) -> anyhow::Result<Database> {
-    let db =
-        database::open(&settings::database_url(global, database_args.database_url.as_deref())?)
-            .await?;
-    db.migrate().await?;
-    if !fileservers::all(&db).await?.is_empty()
-        && synthetic_fleet::pristine_size(&db).await? != Some(repositories)
-    {
-        return Err(CliError::usage("the database already contains a fleet")
-            .hint("use an empty database, or omit --keep")
-            .into());
-    }
-    Ok(db)
 }
 
 async fn generate_fleet(global: &GlobalArgs, args: &SyntheticFleetArgs) -> anyhow::Result<()> {

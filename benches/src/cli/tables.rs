@@ -1,7 +1,7 @@
 //! Renders the results of benchmarks as tables.
 
 use crate::meter::ratio;
-use crate::{dispatch, goals, growth, herd, loss, pushes};
+use crate::{dispatch, goals, herd, loss, pushes};
 use trued_cli::output::{format_number, format_rounded_size, table};
 
 pub fn goals_table(costs: &goals::GoalCosts) -> String {
@@ -19,18 +19,6 @@ pub fn goals_table(costs: &goals::GoalCosts) -> String {
         ]
     });
     table(&["GOAL", "MEDIAN MS", "CPU MS", "DATABASE CPU MS", "ROWS", "% OF TOTAL"], rows)
-}
-
-pub fn growth_table(sizes: &[growth::FleetSizeCosts], grown: &[growth::CostGrowth]) -> String {
-    let sizes = sizes.iter().map(|size| format_number(size.repositories));
-    let columns: Vec<_> =
-        ["MS BY SIZE".to_owned()].into_iter().chain(sizes).chain(["SLOPE".to_owned()]).collect();
-    let columns: Vec<_> = columns.iter().map(String::as_str).collect();
-    let rows = grown.iter().map(|entry| {
-        let times = entry.ms.iter().map(|ms| format!("{ms:.1}"));
-        [entry.name.clone()].into_iter().chain(times).chain([format_decimal(entry.slope)]).collect()
-    });
-    table(&columns, rows)
 }
 
 pub fn dispatch_table(costs: &[dispatch::DispatchCost]) -> String {
