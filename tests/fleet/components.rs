@@ -9,10 +9,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
-use trued_db::Database;
 use trued_model::Timestamp;
 use trued_model::revision::DefinitionFiles;
-use trued_revisions::{ActiveDefinitions, Definitions};
+use trued_testkit::policy::PolicyEditor;
 use trued_testkit::process::{Process, expect_success, program, run_on_database};
 use trued_testkit::proxy::DelayProxy;
 use trued_testkit::redis::Redis;
@@ -124,9 +123,11 @@ impl ChaosFleet {
         };
         fleet.on_database(&["migrate"]);
         trued_testkit::write_recovery_key(directory);
-        assert!(fleet.install(|_| quick_repairs()));
-        assert!(fleet.install_file(residency::PATH, residency::RULE));
-        assert!(fleet.install_file(storage_limit::PATH, storage_limit::GOAL));
+        fleet.policy().store(|_| quick_repairs());
+        fleet.policy().install(&[
+            (residency::PATH, residency::RULE),
+            (storage_limit::PATH, storage_limit::GOAL),
+        ]);
         for (role, prefix, count) in [
             ("controller", "ctl", CONTROLLERS),
             ("worker", "wrk", WORKERS),
@@ -349,27 +350,8 @@ impl ChaosFleet {
         }
     }
 
-    /// Adds or replaces one file, like [`Self::install`].
-    pub fn install_file(&self, path: &str, text: &str) -> bool {
-        self.install(|current| {
-            let mut files = current.files.operator.clone();
-            files.insert(path.to_owned(), text.to_owned());
-            files
-        })
-    }
-
-    /// Puts the files that `edit` returns in force, bypassing the review that would catch a bad
-    /// edit. Returns false if the database is unavailable or another revision came first.
-    pub fn install(&self, edit: impl FnOnce(&Definitions) -> DefinitionFiles) -> bool {
-        let url = self.database_url();
-        let install = async move {
-            let db = Database::open(&url).await.expect("open database");
-            let active = ActiveDefinitions::load(&db).await.expect("load the definitions");
-            trued_revisions::testing::install(&db, edit(&active.current())).await;
-            db.close().await;
-        };
-        let run = move || tokio::runtime::Runtime::new().expect("build runtime").block_on(install);
-        std::panic::catch_unwind(std::panic::AssertUnwindSafe(run)).is_ok()
+    pub fn policy(&self) -> PolicyEditor {
+        PolicyEditor::new(self.database_url())
     }
 
     fn on_database(&self, arguments: &[&str]) -> String {

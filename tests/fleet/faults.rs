@@ -479,10 +479,16 @@ fn break_goal(fleet: &ChaosFleet, target: u64) -> Option<Undo> {
            WHERE id > 0;"
     };
     let broken = format!("{}\n{all}\n", header.join("\n"));
-    if !fleet.api_available() || !fleet.install_file(path, &broken) {
+    if !try_install(fleet, path, &broken) {
         return None;
     }
-    Some(Box::new(move |fleet| fleet.api_available() && fleet.install_file(path, &original)))
+    Some(Box::new(move |fleet| try_install(fleet, path, &original)))
+}
+
+/// Returns false if the database is unavailable or another revision came first.
+fn try_install(fleet: &ChaosFleet, path: &str, text: &str) -> bool {
+    let policy = fleet.policy();
+    fleet.api_available() && std::panic::catch_unwind(|| policy.install(&[(path, text)])).is_ok()
 }
 
 /// Whether this machine supports a fault kind.

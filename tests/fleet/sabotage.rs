@@ -49,7 +49,7 @@ fn each_check_notices_its_broken_promise() {
 
     // The limit refuses another owner, and does not release it.
     let for_everybody = storage_limit::GOAL.replace(storage_limit::OWNER_PREFIX, "");
-    assert!(fleet.install_file(storage_limit::PATH, &for_everybody));
+    fleet.policy().install(&[(storage_limit::PATH, &for_everybody)]);
     wait_until("the refusal is noticed", RECOVERY_TIMEOUT, || {
         lfs::upload(&mut client, repository).map_or(Ok(()), |_| Err("not refused".to_owned()))
     });
@@ -63,7 +63,7 @@ fn each_check_notices_its_broken_promise() {
     assert_eq!(newly_broken(), [Promise::NothingLost]);
 
     // The fleet forbids the other fileserver of the rack instead, and moves a replica.
-    assert!(fleet.install_file(residency::PATH, &residency::RULE.replace("fs-2", "fs-5")));
+    fleet.policy().install(&[(residency::PATH, &residency::RULE.replace("fs-2", "fs-5"))]);
     residency::watch(&model, || {
         wait_until(
             "the forbidden copy is noticed",

@@ -29,7 +29,7 @@ fn responses_conform_to_openapi_schema() {
     let settings = dir.path().join("trued.toml");
     std::fs::write(&settings, "[http]\nloopback = \"token\"\n").expect("written");
     let up = LocalFleet::start(&["--config", settings.to_str().expect("text")]);
-    let database = format!("sqlite:{}", up.data().join("trued.db").display());
+    let database = up.database_url();
     let token =
         up.run_ok(&["token", "create", "tester", "--role", "admin", "--database-url", &database]);
     let output = Command::new("schemathesis")
@@ -140,7 +140,7 @@ fn untrusted_text_is_escaped_in_all_outputs() {
 
 /// Runs the noisy repair and returns its finding's ID.
 fn run_noisy_repair(up: &LocalFleet) -> String {
-    up.apply(&[("repairs/shout.toml", NOISY_REPAIR), ("goals/loud.sql", NOISY_GOAL)]);
+    up.policy().install(&[("repairs/shout.toml", NOISY_REPAIR), ("goals/loud.sql", NOISY_GOAL)]);
     let mut id = String::new();
     wait_until("the repair has run", secs(90), || {
         let backlog = up.json(&["backlog"]);

@@ -1,7 +1,7 @@
 //! `trued apply`: risks that `--yes` does not accept, and `--wait`.
 
 use trued_testkit::git::output_text;
-use trued_testkit::goals::{active_revision, write_file};
+use trued_testkit::goals::{active_revision, run_confirmed, write_file};
 use trued_testkit::up::LocalFleet;
 
 const RAISE_GOAL: &str = "\
@@ -53,7 +53,7 @@ fn wait_covers_follow_on_copies_and_ignores_other_findings() {
     let wait = "apply --yes --wait --timeout 2m";
     let blocked = run(&up, wait, RAISE_GOAL, 3);
     assert!(blocked.contains("is blocked: replicas-suffice: paused"), "{blocked}");
-    up.set_policy(&["routing.rules=# unrelated"]);
+    run_confirmed(&["policy", "set", "routing.rules=# unrelated"], |line| up.run(line));
     run(&up, wait, RAISE_GOAL, 3);
     let latest = active_revision(&up.url()).to_string();
     let repeated = up.run(&["policy", "rollback", &latest, "--yes", "--wait", "--timeout", "2m"]);

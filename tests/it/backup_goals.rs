@@ -40,7 +40,7 @@ fn wait_for_backup(up: &LocalFleet, what: &str, condition: impl Fn(&Value) -> bo
 }
 
 fn set(up: &LocalFleet, goal: &str, parameter: &str) {
-    up.set_goal(goal, &[&format!("param.{parameter}")]);
+    up.policy().set_goal(goal, &[&format!("param.{parameter}")]);
 }
 
 fn wait_for_files(store: &Path, suffix: &str, count: usize) {
@@ -59,7 +59,7 @@ fn goals_write_verify_replace_and_expire_chains() {
     fs::write(&config, format!("[backup]\nurl = \"{}\"\n", store.display())).unwrap();
     let up = LocalFleet::quiet(&["--config", config.to_str().unwrap()]);
     let frequent = ["removals-finish", "backups-expire", "backups-verified", "backups-current"];
-    up.schedule_goals(&frequent, 2);
+    up.policy().schedule(&frequent, 2);
     set(&up, "backups-current", "delay=1ms");
     let source = heavy(&up.sources(), "site", 256 << 10);
     up.run_ok(&["repo", "import", source.to_str().unwrap()]);
@@ -118,7 +118,7 @@ fn backed_up_fleet(url: &str, environment: &[(&'static str, String)]) -> LocalFl
     up.environment.extend_from_slice(environment);
     up.environment.push(("TRUED_BACKUP__URL", url.to_owned()));
     up.launch();
-    up.schedule_goals(&["backups-verified", "backups-current"], 2);
+    up.policy().schedule(&["backups-verified", "backups-current"], 2);
     up.run_ok(&["repo", "import", small(&up.sources(), "site", 1).to_str().unwrap()]);
     wait_for_backup(&up, "the full backup is verified", |backup| backup["verified_at"].is_i64());
     up
@@ -130,7 +130,7 @@ fn backups_after_a_rotation_do_not_need_the_old_key() {
     let up = backed_up_fleet(store.path().to_str().unwrap(), &[]);
     let key_file = up.data().join("recovery.key");
     let old_key = fs::read_to_string(&key_file).unwrap();
-    let database = format!("sqlite:{}", up.data().join("trued.db").display());
+    let database = up.database_url();
     let mut init = trued();
     init.args(["init", "--new-recovery-key", "--database-url", &database, "--credentials"]);
     init.arg(up.data().join("keys/controller.json")).env("TRUED_RECOVERY__KEY_FILE", &key_file);

@@ -132,7 +132,7 @@ fn create_history(old: &LocalFleet, lfs_content: &[u8]) {
     back_up(old, "reused");
     old.run_ok(&["repo", "remove", "reused", "--yes", "--reason", "test"]);
     old.run_ok(&["repo", "create", "reused"]);
-    old.set_goal("backups-current", &["param.delay=1s"]);
+    old.policy().set_goal("backups-current", &["param.delay=1s"]);
     for name in NAMES {
         back_up(old, name);
     }
@@ -222,7 +222,7 @@ fn start(environment: &Environment) -> LocalFleet {
     fs::create_dir_all(up.data()).expect("create directory");
     trued_testkit::write_recovery_key(&up.data());
     up.launch();
-    up.set_goal("backups-current", &["schedule=* * * * * *"]);
+    up.policy().set_goal("backups-current", &["schedule=* * * * * *"]);
     up
 }
 

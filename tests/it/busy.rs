@@ -108,7 +108,7 @@ pub fn shorten_resync_retries(fleet: &TestFleet) {
     let text = goals::builtin("repairs/resync.toml");
     let edited = text.replace("= \"10s\"", "= \"1s\"\nmax = \"1s\"");
     assert_ne!(edited, text);
-    fleet.apply(&[("repairs/resync.toml", &edited)]);
+    fleet.policy().install(&[("repairs/resync.toml", &edited)]);
 }
 
 /// Whether the replica behind the proxy is in sync.
@@ -141,7 +141,7 @@ fn resync_under_load_falls_back_to_short_write_lock() {
     let directory = tempfile::tempdir().expect("create directory");
     let engine = TestDatabase::sqlite(directory.path());
     let mut fleet = TestFleet::start(directory.path(), &engine.url, 2, SETTINGS);
-    fleet.schedule_goals(&["replicas-match"], 2);
+    fleet.policy().schedule(&["replicas-match"], 2);
     let proxy = fleet.add_agent_behind_proxy(3);
     fleet.wait_until_countable();
     shorten_resync_retries(&fleet);
@@ -225,7 +225,7 @@ fn brief_fileserver_outage_loses_no_push_or_replica() {
     let directory = tempfile::tempdir().expect("create directory");
     let engine = TestDatabase::sqlite(directory.path());
     let mut fleet = TestFleet::start(directory.path(), &engine.url, 4, SETTINGS);
-    fleet.schedule_goals(&["replicas-match"], 10);
+    fleet.policy().schedule(&["replicas-match"], 10);
     fleet.start_worker();
     let source = small(&directory.path().join("sources"), "thing", 2);
     fleet.run_ok(&["repo", "import", source.to_str().expect("text")]);

@@ -288,7 +288,7 @@ fn every_command_has_documented_json_and_exit_code() {
         ("goals/always.sql", UNMET_GOAL),
         ("goals/flood.sql", flood.as_str()),
     ];
-    up.apply(&files);
+    up.policy().install(&files);
     // The local commands read the same files from the data directory.
     for (path, text) in files {
         std::fs::write(up.data().join(path), text).expect("written");
@@ -313,7 +313,7 @@ fn every_command_has_documented_json_and_exit_code() {
             "GOAL" => goals.join("always.sql").display().to_string(),
             "REPAIR" => repairs.join("nothing.toml").display().to_string(),
             "SOURCE" => source.display().to_string(),
-            "DATABASE" => format!("sqlite:{}", up.data().join("trued.db").display()),
+            "DATABASE" => up.database_url(),
             "DIRECTORY" => up.sources().display().to_string(),
             "PUBLIC-KEY" => public_key.display().to_string(),
             "NAME" => "resync".to_owned(),

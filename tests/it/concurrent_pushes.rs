@@ -68,7 +68,7 @@ fn push_until_stopped(
 #[test]
 fn replicas_added_during_pushes_become_voters() {
     let up = LocalFleet::quiet(&["--fileservers", "6"]);
-    up.schedule_goals(&["replicas-suffice", "replicas-match"], 5);
+    up.policy().schedule(&["replicas-suffice", "replicas-match"], 5);
     let source = small(&up.sources(), "thing", 3);
     up.run_ok(&["repo", "import", source.to_str().expect("text")]);
     let dir = up.directory.path().join("clients");
@@ -302,8 +302,8 @@ fn at_most_one_conflicting_push_wins() {
     let directory = tempfile::tempdir().expect("create directory");
     let engine = TestDatabase::sqlite(directory.path());
     let mut fleet = TestFleet::start(directory.path(), &engine.url, 3, SETTINGS);
-    fleet.set_goal("replicas-packed", &["param.interval=15s", "param.packs=1"]);
-    fleet.schedule_goals(&["replicas-packed"], 5);
+    fleet.policy().set_goal("replicas-packed", &["param.interval=15s", "param.packs=1"]);
+    fleet.policy().schedule(&["replicas-packed"], 5);
     fleet.start_worker();
     let source = small(&directory.path().join("sources"), "thing", 2);
     fleet.run_ok(&["repo", "import", source.to_str().expect("text")]);
@@ -371,7 +371,7 @@ fn at_most_one_conflicting_push_wins() {
         if is_repacked || rounds - neither < 21 { Ok(()) } else { Err(history.to_string()) }
     });
     // The losers' commits stay in a cruft pack, so no repack could reach a single pack.
-    fleet.set_policy(&["--unset", "goals.replicas-packed.param.packs"]);
+    fleet.policy().unset(&["goals.replicas-packed.param.packs"]);
     fleet.wait_until_goals_met(crate::takeover::CONVERGENCE_TIMEOUT);
     let all: Vec<String> =
         fleet.replicas("thing").iter().map(|replica| references(&replica.path)).collect();

@@ -34,7 +34,7 @@ fn start(directory: &Path) -> TestFleet {
     let fleet = TestFleet::start(directory, &TestDatabase::sqlite(directory).url, 3, &settings);
     let frequent =
         ["replicas-scrubbed", "replicas-verified", "inventory-matches", "replicas-match"];
-    fleet.schedule_goals(&frequent, 5);
+    fleet.policy().schedule(&frequent, 5);
     fleet
 }
 

@@ -12,7 +12,7 @@ use trued_testkit::{scaled_timeout, secs, wait_until};
 fn dead_fileserver_is_replaced_after_grace_period() {
     let mut up = LocalFleet::quiet(&["--grace", "20s", "--no-respawn"]);
     // The goals that re-replicate must also be evaluated during the grace period.
-    up.schedule_goals(&["replicas-suffice", "last-replicas-safe"], 5);
+    up.policy().schedule(&["replicas-suffice", "last-replicas-safe"], 5);
     for n in 0..6 {
         small(&up.sources(), &format!("r{n}"), 3);
     }

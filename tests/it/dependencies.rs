@@ -52,7 +52,7 @@ fn missing_stores_degrade_only_their_features_until_they_return() {
         backup.display()
     );
     let mut fleet = TestFleet::start(root, &TestDatabase::sqlite(root).url, 3, &settings);
-    fleet.set_goal("backups-current", &["schedule=*/2 * * * * *", "param.delay=1ms"]);
+    fleet.policy().set_goal("backups-current", &["schedule=*/2 * * * * *", "param.delay=1ms"]);
     fleet.start_worker();
     let RouterAddresses { git: address, metrics: probes, .. } = fleet.add_router("rt-1", &[]);
     let status = || fleet.json(&["status"]);

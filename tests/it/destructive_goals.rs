@@ -98,7 +98,7 @@ fn assert_inverted_condition_waits(up: &LocalFleet) {
 
 fn assert_lowered_factors_are_restored(up: &LocalFleet) {
     let live = || LiveReplicas::read(|arguments| up.json(arguments));
-    up.set_goal("replicas-not-excess", &["param.grace=1s"]);
+    up.policy().set_goal("replicas-not-excess", &["param.grace=1s"]);
     let before = live();
     let draft = up.directory.path().join("two-suffice.sql");
     std::fs::write(&draft, LOWER_GOAL).unwrap();

@@ -27,7 +27,7 @@ const FILES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/differential"
 fn start_fleet() -> LocalFleet {
     let up = LocalFleet::start(&["--fileservers", "3", "--schedule", "0 0 0 1 1 *"]);
     // On a busy machine, a push may finish without its slowest replica. No other goal has work.
-    up.schedule_goals(&["replicas-match", "pushes-finish"], 15);
+    up.policy().schedule(&["replicas-match", "pushes-finish"], 15);
     up
 }
 

@@ -256,13 +256,13 @@ pub fn unpack_objects(replica: &Path) -> PathBuf {
 /// Starts a fleet that frequently evaluates only the goals that find and repair corruption.
 fn start_scrubbing_fleet() -> LocalFleet {
     let up = LocalFleet::quiet(&[]);
-    up.schedule_goals(&["replicas-scrubbed", "replicas-match"], 5);
+    up.policy().schedule(&["replicas-scrubbed", "replicas-match"], 5);
     up
 }
 
 /// Makes the scrub goal check every replica continuously.
 fn scrub_always(up: &LocalFleet) {
-    up.set_goal("replicas-scrubbed", &["param.age=1s"]);
+    up.policy().set_goal("replicas-scrubbed", &["param.age=1s"]);
 }
 
 #[test]
@@ -298,7 +298,7 @@ fn scrub_finds_empty_object_and_replica_is_rebuilt() {
 fn corrupt_sole_replica_is_reported_and_kept() {
     let up = start_scrubbing_fleet();
     let source = small(&up.sources(), "alone", 6);
-    up.set_policy(&["replication.minimum=1"]);
+    up.policy().set(&["replication.minimum=1"]);
     up.run_ok(&["repo", "import", "--replicas", "1", source.to_str().expect("text")]);
     up.wait_until_goals_met(secs(60));
     let replica = up.replicas("alone").remove(0);

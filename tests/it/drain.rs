@@ -220,10 +220,10 @@ fn renamed_goals_drain_and_rereplicate_through_triggers_alone() {
         files.push((format!("goals/{file}"), disabled));
     }
     let files: Vec<_> = files.iter().map(|(path, text)| (path.as_str(), *text)).collect();
-    fleet.apply(&files);
+    fleet.policy().install(&files);
     fleet.start_worker();
     let source = small(directory.path(), "thing", 2);
-    fleet.set_policy(&["replication.minimum=1"]);
+    fleet.policy().set(&["replication.minimum=1"]);
     fleet.run_ok(&["repo", "import", source.to_str().expect("text"), "--replicas", "1"]);
 
     // The second additional replica needs an evaluation after the first.
@@ -283,7 +283,7 @@ fn concurrent_drains_wait_for_running_clones() {
     up.run_ok(&["repo", "import", source.to_str().expect("text")]);
     // This repository's only replica is also evacuated, so it must be the source.
     let lone = small(&up.sources(), "lone", 3);
-    up.set_policy(&["replication.minimum=1"]);
+    up.policy().set(&["replication.minimum=1"]);
     up.run_ok(&["repo", "import", "--replicas", "1", lone.to_str().expect("text")]);
     let first = up.replicas("heavy")[0].fileserver.clone();
     let mut others =

@@ -151,7 +151,7 @@ fn restore_fails_closed_without_a_policy_or_a_point_after_a_purge() {
     let source = small(&old.sources(), "site", 2);
     run(&old, &format!("repo import {}", source.display()));
     settle(&old);
-    old.set_goal("backups-current", &["mode=observe"]);
+    old.policy().set_goal("backups-current", &["mode=observe"]);
     run(&old, "repo label site tier=new");
     run(&old, "backup restore site --name labelled");
     assert_eq!(old.json(&["repo", "show", "labelled"])["labels"], json!({ "tier": "new" }));
@@ -159,7 +159,7 @@ fn restore_fails_closed_without_a_policy_or_a_point_after_a_purge() {
     git_client_ok(&source, &["push", "-f", &clone_url(&old, "site"), "main~:refs/heads/main"]);
     run(&old, "repo purge-unreachable site --yes --reason leak");
     refused(&old, "backup restore site --name copy", "predates a purge");
-    old.set_policy(&["--unset", "goals.backups-current.mode"]);
+    old.policy().unset(&["goals.backups-current.mode"]);
     run(&old, "repo label site tier=prod");
     settle(&old);
     wait_for_policy(&old, "backups-current");
@@ -201,7 +201,7 @@ fn fork_waits_for_a_parent_that_a_strict_rule_reads_and_follows_its_new_id() {
                   FROM placements
                  WHERE fileserver = 'fs-1'
                    AND parent_id IN (SELECT id FROM repositories WHERE name = 'site');";
-    new.apply(&[("goals/forks-avoid-one.sql", rule)]);
+    new.policy().install(&[("goals/forks-avoid-one.sql", rule)]);
     refused(&new, "backup restore fork", "reads its parent");
     run(&new, "backup restore site");
     run(&new, "backup restore fork");
@@ -283,10 +283,10 @@ fn furnish(up: &LocalFleet) -> Witness {
     run(up, "fileserver set fs-2 --weight 50");
     run(up, "fileserver set rack-1 rack-2 rack-3 --zone north");
     back_up_promptly(up);
-    up.set_policy(&["replication.default=2", "limits.resync.in_flight=7"]);
-    up.set_policy(&["routing.rules=/read => /any"]);
+    up.policy().set(&["replication.default=2", "limits.resync.in_flight=7"]);
+    up.policy().set(&["routing.rules=/read => /any"]);
     let repair = trued_testkit::goals::builtin("repairs/trim.toml") + "# Ours.\n";
-    up.apply(&[
+    up.policy().install(&[
         ("goals/not-in-us.sql", NOT_IN_US),
         ("goals/only-in-eu.sql", ONLY_IN_EU),
         ("repairs/trim.toml", &repair),
@@ -452,7 +452,7 @@ fn start(environment: &Environment, recovery_key: Option<&[u8]>) -> LocalFleet {
 }
 
 fn back_up_promptly(up: &LocalFleet) {
-    up.set_goal("backups-current", &["schedule=* * * * * *", "param.delay=1s"]);
+    up.policy().set_goal("backups-current", &["schedule=* * * * * *", "param.delay=1s"]);
 }
 
 fn lose_database(up: &mut LocalFleet) {
@@ -498,7 +498,7 @@ pub fn wait_for_no_rows(up: &LocalFleet, query: &'static str) {
 /// Returns the sorted values of a query's only column.
 fn select(up: &LocalFleet, query: &'static str) -> Vec<String> {
     tokio::runtime::Runtime::new().unwrap().block_on(async {
-        let url = format!("sqlite:{}", up.data().join("trued.db").display());
+        let url = up.database_url();
         let db = trued_db::Database::open(&url).await.unwrap();
         let mut rows: Vec<String> = trued_db::testing::read(&db, query).scalars().await.unwrap();
         db.close().await;

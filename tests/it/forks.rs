@@ -123,8 +123,8 @@ fn push_small_commits(family: &mut Family) {
 }
 
 fn repack(family: &Family) {
-    family.fleet.apply(&[("goals/repacked-once.sql", REPACK_GOAL)]);
-    family.fleet.schedule_goals(&["repacked-once"], 3);
+    family.fleet.policy().install(&[("goals/repacked-once.sql", REPACK_GOAL)]);
+    family.fleet.policy().schedule(&["repacked-once"], 3);
     let pending = "SELECT count(*) FROM replicas WHERE repacked_at IS NULL";
     family.wait_for_none("every replica is repacked", pending);
     family.fleet.run_ok(&[
@@ -191,8 +191,8 @@ fn purge_the_parent(family: &Family) {
     let preview = fleet.run_ok(&["repo", "remove", PARENT, "--reason", "a test", "--dry-run"]);
     assert!(preview.contains("fork-0"), "{preview}");
     fleet.run_ok(&["repo", "remove", PARENT, "--reason", "a test", "--yes"]);
-    fleet.set_goal("removals-finish", &["param.retention=1s"]);
-    fleet.set_goal("quarantine-purged", &["param.age=1s"]);
+    fleet.policy().set_goal("removals-finish", &["param.retention=1s"]);
+    fleet.policy().set_goal("quarantine-purged", &["param.age=1s"]);
     let left = r"
         SELECT (SELECT count(*) FROM replicas WHERE state = 'removing')
                + (SELECT count(*) FROM quarantine)";

@@ -57,7 +57,7 @@ fn count_responses(
 #[test]
 fn raw_requests_are_framed_and_addressed_strictly() {
     let up = LocalFleet::quiet(&["--fileservers", "1"]);
-    up.set_policy(&["replication.minimum=1"]);
+    up.policy().set(&["replication.minimum=1"]);
     up.run_ok(&["repo", "create", "thing", "--replicas", "1"]);
     let router = clone_url(&up, "thing");
     let address = router.trim_start_matches("http://").split('/').next().expect("missing host");

@@ -1,7 +1,7 @@
 //! Valid and invalid edits to the goal files that `trued up` watches.
 
 use serde_json::Value;
-use trued_testkit::goals::{active_revision, write_file};
+use trued_testkit::goals::{active_revision, run_confirmed, write_file};
 use trued_testkit::up::LocalFleet;
 use trued_testkit::{scaled_timeout, secs, wait_until};
 
@@ -137,7 +137,7 @@ fn saved_files_never_revert_a_command() {
         if limit(&up) == "501" { Ok(()) } else { Err(up.logs()) }
     });
 
-    up.set_policy(&["limits.fleet.in_flight=502"]);
+    run_confirmed(&["policy", "set", "limits.fleet.in_flight=502"], |line| up.run(line));
     write_file(&up.data(), "goals/probe.sql", VALID_GOAL);
     wait_for_probe(&up, |_| true);
     save_limit(&up, 503);
@@ -205,7 +205,7 @@ fn goal_that_times_out_does_not_delay_others() {
     let up = LocalFleet::start(&[]);
     // A goal must finish to be applied, so this one is endless only once a repository exists.
     let goal = ENDLESS_GOAL.replace("SELECT 1 UNION", "SELECT id FROM repositories UNION");
-    up.apply(&[("goals/probe.sql", &goal)]);
+    up.policy().install(&[("goals/probe.sql", &goal)]);
     up.run_ok(&["repo", "create", "first"]);
     wait_for_probe(&up, |goal| {
         goal["state"] == "unknown"

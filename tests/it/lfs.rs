@@ -138,7 +138,7 @@ fn local_fleet_serves_objects_from_the_api_and_keeps_them_for_an_undelete() {
         return;
     }
     let up = LocalFleet::quiet(&["--fileservers", "1"]);
-    up.set_policy(&["replication.minimum=1"]);
+    up.policy().set(&["replication.minimum=1"]);
     up.run_ok(&["repo", "create", "thing", "--replicas", "1"]);
     let root = up.sources();
     let url = clone_url(&up, "thing");

@@ -27,7 +27,7 @@ impl Fixture {
             up.environment.push((key, directory.display().to_string()));
         }
         up.launch();
-        up.set_policy(&["replication.minimum=1"]);
+        up.policy().set(&["replication.minimum=1"]);
         let source = init(&up.sources());
         commit(&source, "a.bin", b"first");
         commit(&source, "b.bin", b"second");
@@ -99,7 +99,7 @@ fn a_destroyed_lfs_store_is_restored_although_the_old_chain_expires() {
     fs::create_dir(&fleet.live).unwrap();
 
     fleet.back_up("site", " --full");
-    fleet.up.set_goal("backups-expire", &["param.retention=1ms"]);
+    fleet.up.policy().set_goal("backups-expire", &["param.retention=1ms"]);
     fleet.wait("the old chain expires", || {
         fleet.up.run(&["goal", "evaluate", "backups-verified", "backups-expire"]);
         // A trial restore that another repair preempted would otherwise wait for a minute.

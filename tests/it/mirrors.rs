@@ -69,7 +69,7 @@ fn mirror_follows_its_upstream_and_outlasts_its_failures() {
         git_client_ok(&root, &["clone", "-q", &url, "clone"]);
         assert_eq!(refs(&url), before);
         assert!(up.run_ok(&["repo", "show", "site"]).contains("the last pull failed"));
-        up.set_goal("mirrors-keep-up", &["param.overdue=1ms"]);
+        up.policy().set_goal("mirrors-keep-up", &["param.overdue=1ms"]);
         wait_until("the goal reports the lag", secs(60), || {
             let text = output_text(&up.run(&["goal", "evaluate", "--dry-run", "mirrors-keep-up"]));
             if text.contains("min behind: ") { Ok(()) } else { Err(text) }
@@ -108,7 +108,7 @@ fn empty_sha256_upstream_is_imported_and_mirrored_through_a_proxy_that_the_fleet
     let upstream = "http://127.0.0.1:1/site";
     up.environment.push(("ALL_PROXY", proxy.url.clone()));
     up.launch();
-    up.set_policy(&["replication.default=1", "replication.minimum=1"]);
+    up.policy().set(&["replication.default=1", "replication.minimum=1"]);
     let commands: [&[&str]; 2] =
         [&["mirror", "add", "site", upstream], &["repo", "import", upstream, "--name", "copy"]];
     for arguments in commands {
@@ -136,7 +136,7 @@ fn mirror_copies_lfs_objects_over_ssh_with_rotated_credentials() {
     // The router's LFS links point to another port on loopback.
     up.environment.push(("TRUED_OUTBOUND__ALLOWED_NETWORKS", "127.0.0.1".into()));
     up.launch();
-    up.set_policy(&["replication.default=1", "replication.minimum=1"]);
+    up.policy().set(&["replication.default=1", "replication.minimum=1"]);
     up.run_ok(&["repo", "create", "origin"]);
     let root = up.sources();
     let origin = clone_url(&up, "origin");

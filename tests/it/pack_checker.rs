@@ -37,7 +37,7 @@ impl Fixture {
         fleet.add_configured_agent(1);
         fleet.wait_until_countable();
         let source = small(directory.path(), "thing", 2);
-        fleet.set_policy(&["replication.minimum=1"]);
+        fleet.policy().set(&["replication.minimum=1"]);
         fleet.run_ok(&["repo", "import", source.to_str().unwrap(), "--replicas", "1"]);
         let url = format!("http://{}/thing.git", fleet.add_router("rt-1", &[]).git);
         Self { fleet, source, url, metrics_port, _directory: directory }

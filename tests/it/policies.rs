@@ -165,7 +165,7 @@ impl PolicyFleet {
 
     /// Applies a goal and waits until the controller has evaluated it.
     fn install(&self, goal: &Recipe) {
-        self.fleet.apply(&[(&goal.path(), &goal.text)]);
+        self.fleet.policy().install(&[(&goal.path(), &goal.text)]);
         self.evaluate(std::slice::from_ref(&goal.name));
     }
 

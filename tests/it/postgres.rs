@@ -40,7 +40,7 @@ fn database_outages_are_reported_and_work_resumes() {
     let url =
         format!("postgres://postgres@127.0.0.1:{},127.0.0.1:{}/trued", primary.port, standby.port);
     let mut fleet = TestFleet::start(&dir, &url, 4, SETTINGS);
-    fleet.schedule_goals(&["replicas-suffice"], 3);
+    fleet.policy().schedule(&["replicas-suffice"], 3);
     fleet.start_worker();
     let sources = dir.join("sources");
     for n in 0..6 {
@@ -108,11 +108,11 @@ fn repository_that_a_failover_forgot_keeps_its_id_and_is_recovered() {
         format!("postgres://postgres@127.0.0.1:{},127.0.0.1:{}/trued", primary.port, standby.port);
     let settings = format!("{SETTINGS}[lfs]\nurl = \"{}\"\n", store.display());
     let mut fleet = TestFleet::start(&dir, &url, 2, &settings);
-    fleet.schedule_goals(&["replicas-suffice"], 3);
+    fleet.policy().schedule(&["replicas-suffice"], 3);
     let router = fleet.add_router("rt-1", &[]).git;
     let clone_url = |name: &str| format!("http://{router}/{name}.git");
     // A failover that lost policy would put the fleet on hold.
-    fleet.set_policy(&["replication.minimum=1"]);
+    fleet.policy().set(&["replication.minimum=1"]);
     wait_for_description(&dir.join("fs-1"), "minimum");
     // Each repository gets its own fileserver, so that no agent notices a repeated ID.
     fleet.run_ok(&["fileserver", "quiesce", "fs-2", "--reason", "a test"]);
@@ -179,7 +179,7 @@ fn missing_synchronous_standby_is_reported_and_recovers() {
     let dir = directory.path().join("fleet");
     std::fs::create_dir(&dir).expect("create directory");
     let fleet = TestFleet::start(&dir, &server.url(), 3, SETTINGS);
-    fleet.schedule_goals(&["replicas-suffice"], 3);
+    fleet.policy().schedule(&["replicas-suffice"], 3);
     wait_for_database_health(&fleet, None);
     server.query("postgres", "ALTER SYSTEM SET synchronous_standby_names = 'gone'");
     server.query("postgres", "SELECT pg_reload_conf()");
@@ -299,7 +299,7 @@ fn slow_database_throttles_dispatch_and_recovers_gradually() {
     std::fs::create_dir(&dir).expect("create directory");
     let url = format!("postgres://postgres@127.0.0.1:{}/trued", proxy.port);
     let mut fleet = TestFleet::start(&dir, &url, 3, SETTINGS);
-    fleet.schedule_goals(&["replicas-suffice"], 3);
+    fleet.policy().schedule(&["replicas-suffice"], 3);
     fleet.start_worker();
     // `status` waits for first evaluations, which the delay would slow down.
     fleet.run_unchecked(&["status"]);

@@ -121,7 +121,7 @@ fn large_copy(site: &mut Site) {
     let bytes = usize::try_from(8 * SMALL_REPOSITORY.as_u64()).expect("size");
     let source = heavy(&site.fleet.directory.join("sources"), "large", bytes);
     site.fleet.wait_until_countable();
-    site.fleet.set_policy(&["replication.minimum=2"]);
+    site.fleet.policy().set(&["replication.minimum=2"]);
     site.fleet.run_ok(&["repo", "import", "--replicas", "2", source.to_str().expect("text")]);
     site.expected.insert("large".to_owned(), Expected::Refs(references(&source)));
     site.start_pushes();

@@ -49,7 +49,7 @@ fn purged_commit_is_gone_from_every_copy_and_cannot_be_restored_by_undo() {
     let directory = tempfile::tempdir().unwrap();
     let engine = TestDatabase::sqlite(directory.path());
     let mut fleet = TestFleet::start(directory.path(), &engine.url, 4, SETTINGS);
-    fleet.schedule_goals(&["unreachable-purged", "replicas-match"], 5);
+    fleet.policy().schedule(&["unreachable-purged", "replicas-match"], 5);
     let url = format!("http://{}/site.git", fleet.add_router("rt-1", &[]).git);
     let source = small(directory.path(), "site", 1);
     let secret = commit(&source, "secret");

@@ -142,8 +142,8 @@ fn no_push_event_is_lost_whatever_fails() {
     let dead = webhook("dead", free_port());
     let database = TestDatabase::sqlite(dir);
     let mut fleet = TestFleet::start(dir, &database.url, 3, &format!("{SETTINGS}{ci}{dead}"));
-    fleet.schedule_goals(&["pushes-finish"], 5);
-    fleet.set_goal("events-delivered", &["param.after=1s"]);
+    fleet.policy().schedule(&["pushes-finish"], 5);
+    fleet.policy().set_goal("events-delivered", &["param.after=1s"]);
     fleet.start_worker();
     for name in ["thing", "poison"] {
         let source = small(&dir.join("sources"), name, 2);

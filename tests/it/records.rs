@@ -33,7 +33,7 @@ fn label_change_writes_a_small_record_to_the_store_that_a_rebuild_uses() {
     let mut up = LocalFleet::idle(&["--fileservers", "3", "--schedule", "0 0 0 1 1 *"]);
     up.environment.push(("TRUED_BACKUP__URL", store.path().display().to_string()));
     up.launch();
-    up.schedule_goals(&["backups-current"], 1);
+    up.policy().schedule(&["backups-current"], 1);
     let source = small(&up.sources(), "site", 2);
     up.run_ok(&["repo", "import", source.to_str().unwrap()]);
     let fleet = up.json(&["status"])["fleet_id"].as_str().unwrap().to_owned();
@@ -218,7 +218,7 @@ fn forgotten_repository_keeps_its_purge_when_it_is_restored() {
     let mut up = LocalFleet::idle(&["--fileservers", "3", "--schedule", "0 0 0 1 1 *"]);
     up.environment.push(("TRUED_BACKUP__URL", store.path().display().to_string()));
     up.launch();
-    up.schedule_goals(&["backups-current"], 1);
+    up.policy().schedule(&["backups-current"], 1);
     let source = small(&up.sources(), "site", 2);
     up.run_ok(&["repo", "import", source.to_str().unwrap()]);
     wait_for_no_rows(&up, "SELECT 'a backup' FROM due_backups");

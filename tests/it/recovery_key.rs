@@ -22,7 +22,7 @@ fn wait_for_code(up: &LocalFleet, raised: bool) {
 fn lost_key_is_reported_and_a_mirror_stays_read_only_until_it_has_new_credentials() {
     let mut up = LocalFleet::idle(&["--fileservers", "1", "--schedule", QUIET_SCHEDULE]);
     up.launch();
-    up.set_policy(&["replication.default=1", "replication.minimum=1"]);
+    up.policy().set(&["replication.default=1", "replication.minimum=1"]);
     let root = up.sources();
     let source = small(&root, "site", 1);
     let backend = HttpBackend::start(&root);
@@ -49,7 +49,7 @@ fn lost_key_is_reported_and_a_mirror_stays_read_only_until_it_has_new_credential
     let set_token = ["mirror", "set", "site", "--source-token-file", &token_file];
     assert!(output_text(&up.run(&set_token)).contains("cannot seal the credentials"));
 
-    let database = format!("sqlite:{}", up.data().join("trued.db").display());
+    let database = up.database_url();
     let mut init = trued();
     init.args(["init", "--new-recovery-key", "--database-url", &database, "--credentials"]);
     init.arg(up.data().join("keys/controller.json")).env("TRUED_RECOVERY__KEY_FILE", &key_file);

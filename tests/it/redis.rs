@@ -37,7 +37,7 @@ fn redis_failures_delay_repairs_by_at_most_one_poll() {
         None => TestDatabase::sqlite(directory.path()),
     };
     let mut fleet = TestFleet::start(directory.path(), &engine.url, 4, &settings(&redis));
-    fleet.schedule_goals(&["replicas-suffice"], 3);
+    fleet.policy().schedule(&["replicas-suffice"], 3);
     fleet.start_worker();
     let sources = directory.path().join("sources");
     for n in 0..7 {

@@ -93,7 +93,7 @@ fn crash_cases(directory: &Path, engine: &TestDatabase, crash_cases: &[(&str, Vi
 
 /// Removes excess replicas without the usual grace period.
 pub fn trim_immediately(fleet: &TestFleet) {
-    fleet.set_goal("replicas-not-excess", &["param.grace=1s"]);
+    fleet.policy().set_goal("replicas-not-excess", &["param.grace=1s"]);
 }
 
 /// Evaluates all goals once. Returns the output as an error unless all are met.

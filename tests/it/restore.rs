@@ -19,10 +19,8 @@ const DATABASE_FILES: [&str; 3] = ["trued.db", "trued.db-wal", "trued.db-shm"];
 /// Starts three fileservers. Only the goals that handle a rollback are evaluated frequently.
 fn start_fleet() -> LocalFleet {
     let up = LocalFleet::quiet(&["--fileservers", "3"]);
-    up.schedule_goals(
-        &["inventory-matches", "pushes-finish", "replicas-exist", "replicas-match"],
-        5,
-    );
+    up.policy()
+        .schedule(&["inventory-matches", "pushes-finish", "replicas-exist", "replicas-match"], 5);
     up
 }
 
@@ -294,7 +292,7 @@ fn assert_rebuild_holds_deletions_until_it_is_approved(up: &LocalFleet) {
     let codes = || up.json(&["status"])["health"]["codes"].to_string();
     assert!(codes().contains("GOALS_UNCONFIRMED"), "{}", codes());
     tokio::runtime::Runtime::new().unwrap().block_on(async {
-        let url = format!("sqlite:{}", up.data().join("trued.db").display());
+        let url = up.database_url();
         let db = trued_db::Database::open(&url).await.unwrap();
         let values = [("goals.replicas-not-excess.param.grace", "1s")];
         trued_revisions::testing::set(&db, &values).await;

@@ -90,7 +90,7 @@ fn unresponsive_destination_is_replaced() {
     let (_engine, fleet) = fleet(directory.path(), 3, "2MiB");
     // The transfer takes twelve seconds, which leaves time to stop its destination.
     let source = heavy(directory.path(), "heavy", 24 << 20);
-    fleet.set_policy(&["replication.minimum=1"]);
+    fleet.policy().set(&["replication.minimum=1"]);
     fleet.run_ok(&["repo", "import", "--replicas", "1", source.to_str().expect("text")]);
     fleet.wait_until_goals_met(secs(60));
     fleet.run_ok(&["repo", "set", "heavy", "--replicas", "2"]);

@@ -4,7 +4,6 @@
 use serde_json::Value;
 use sqlx::{Connection as _, PgConnection};
 use std::os::unix::fs::PermissionsExt as _;
-use trued_db::Database;
 use trued_db::testing::postgres_server;
 use trued_testkit::engine::TestDatabase;
 use trued_testkit::fleet::TestFleet;
@@ -29,7 +28,7 @@ fn probe(count: u64) -> String {
 fn apply_probes(url: &str, base: i64, count: u64) -> bool {
     let goal = probe(count);
     let files = [("goals/left.sql", goal.as_str()), ("goals/right.sql", goal.as_str())];
-    request_edit(url, base, &files, None).is_some_and(|response| response.status < 300)
+    request_edit(url, base, &files).is_some_and(|response| response.status < 300)
 }
 
 fn json_at(url: &str, arguments: &[&str]) -> Value {
@@ -193,11 +192,7 @@ fn worker_runs_only_programs_from_its_own_configuration() {
         );
         files.insert(format!("goals/{name}.sql"), goal);
     }
-    tokio::runtime::Runtime::new().unwrap().block_on(async {
-        let db = Database::open(&database.url).await.unwrap();
-        trued_revisions::testing::install(&db, files).await;
-        db.close().await;
-    });
+    fleet.policy().store(|_| files);
 
     wait_until("the declared program has run and the other was tried", secs(60), || {
         let backlog = fleet.json(&["backlog", "--goal", "by-name"]);
@@ -214,7 +209,7 @@ fn edited_repair_is_in_force_after_a_restart() {
     let database = TestDatabase::sqlite(directory.path());
     let mut fleet = TestFleet::start(directory.path(), &database.url, 0, SETTINGS);
     let edited = builtin("repairs/trim.toml").replace("= 40 ", "= 7 ");
-    fleet.apply(&[("repairs/trim.toml", &edited)]);
+    fleet.policy().install(&[("repairs/trim.toml", &edited)]);
     fleet.controller.as_mut().expect("running").kill();
     fleet.start_controller();
     let shown = fleet.run_ok(&["policy", "repairs", "trim"]);

@@ -304,7 +304,7 @@ fn await_request(agent: i32) {
 fn agent_survives_checker_crashes_and_truncated_packs() {
     let mut observed = ObservedFleet::start();
     // With one replica, no other agent can make a push succeed.
-    observed.fleet.set_policy(&["replication.minimum=1"]);
+    observed.fleet.policy().set(&["replication.minimum=1"]);
     observed.fleet.run_ok(&["repo", "create", "lone", "--replicas", "1"]);
     let lone = observed.fleet.replicas("lone").remove(0);
     let index = lone.fileserver_number() - 1;

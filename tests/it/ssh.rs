@@ -48,7 +48,7 @@ impl Fixture {
         let source = small(directory.path(), "thing", 2);
         let path = source.to_str().unwrap();
         let replicas = replicas.to_string();
-        fleet.set_policy(&["replication.minimum=1"]);
+        fleet.policy().set(&["replication.minimum=1"]);
         fleet.run_ok(&["repo", "import", path, "--replicas", &replicas]);
         fleet.run_ok(&["ssh-key", "add", "ann", &ann.public_key(), "--write", "thing"]);
         let port = add_router(&mut fleet, "rt-1");

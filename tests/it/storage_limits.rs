@@ -62,15 +62,15 @@ fn fill(up: &LocalFleet) -> PathBuf {
 #[test]
 fn raising_the_limit_or_freeing_space_lifts_the_refusal() {
     on_engines("storage_limits", |up| {
-        up.apply(&[(PATH, &limit("1MiB"))]);
+        up.policy().install(&[(PATH, &limit("1MiB"))]);
         let source = fill(up);
         let url = clone_url(up, "acme/site");
         wait_until_refusing(up, true);
         assert_refused(&git_client(&source, &["push", &url, "main"]));
 
-        up.apply(&[(PATH, &limit("1GiB"))]);
+        up.policy().install(&[(PATH, &limit("1GiB"))]);
         git_client_ok(&source, &["push", &url, "main"]);
-        up.apply(&[(PATH, &limit("1MiB"))]);
+        up.policy().install(&[(PATH, &limit("1MiB"))]);
         wait_until_refusing(up, true);
 
         run_ok(up, "repo remove acme/site --yes --reason test");

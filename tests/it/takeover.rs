@@ -115,7 +115,7 @@ fn repairs_converge_despite_repeated_controller_crashes() {
     let directory = tempfile::tempdir().expect("create directory");
     let engine = TestDatabase::sqlite(directory.path());
     let mut fleet = TestFleet::start(directory.path(), &engine.url, 4, SETTINGS);
-    fleet.schedule_goals(&["inventory-matches", "replicas-match", "replicas-suffice"], 5);
+    fleet.policy().schedule(&["inventory-matches", "replicas-match", "replicas-suffice"], 5);
     let (repositories, crashes) = if is_full_run() { (40, 50) } else { (10, 10) };
     fleet.start_worker();
     let sources = directory.path().join("sources");

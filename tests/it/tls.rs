@@ -157,7 +157,7 @@ fn router_reloads_renewed_certificate() {
     let engine = TestDatabase::sqlite(&path_of("fleet"));
     let mut fleet = TestFleet::start(&path_of("fleet"), &engine.url, 3, &settings);
     let source = small(&path_of("sources"), "thing", 2);
-    fleet.set_policy(&["replication.minimum=1"]);
+    fleet.policy().set(&["replication.minimum=1"]);
     fleet.run_ok(&["repo", "import", source.to_str().expect("text"), "--replicas", "1"]);
     let router = fleet.add_router("rt-1", &[]).git;
     let url = format!("https://{router}/thing.git");

@@ -36,7 +36,7 @@ impl Fixture {
         let source = small(directory.path(), "thing", 2);
         let path = source.to_str().unwrap();
         let replicas = replicas.to_string();
-        fleet.set_policy(&["replication.minimum=1"]);
+        fleet.policy().set(&["replication.minimum=1"]);
         fleet.run_ok(&["repo", "import", path, "--replicas", &replicas]);
         let metrics_address = fleet.add_router("rt-1", &[]).metrics;
         let url = url_with_token(&fleet, "ann", "thing");

@@ -94,7 +94,7 @@ fn replicas_catch_up_and_maintenance_completes_without_a_failed_push() {
         stays_in_sync(&fleet, 3);
 
         // Replicas report their packs at every 20th version, and concurrent pushes may share one.
-        fleet.set_goal("replicas-packed", &["param.packs=1"]);
+        fleet.policy().set_goal("replicas-packed", &["param.packs=1"]);
         let version = || fleet.json(&["repo", "show", "thing"])["version"].as_i64().unwrap();
         let target = version() + 22;
         await_fleet(&fleet, "enough packs are added", || version() >= target);

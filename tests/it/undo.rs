@@ -54,7 +54,7 @@ fn drop_unreachable(replica: &Path) {
 #[test]
 fn a_mirror_push_is_undone_after_a_repack_and_the_replacement_of_every_replica() {
     let up = LocalFleet::quiet(&["--fileservers", "6"]);
-    up.schedule_goals(&["fileservers-evacuate", "replicas-match", "replicas-packed"], 5);
+    up.policy().schedule(&["fileservers-evacuate", "replicas-match", "replicas-packed"], 5);
     let (source, url) = create_site(&up);
     let branches: Vec<_> = (0..40).map(|n| format!("topic/{n}")).collect();
     let mut delete = vec!["branch", "-qD"];
@@ -71,13 +71,13 @@ fn a_mirror_push_is_undone_after_a_repack_and_the_replacement_of_every_replica()
     let table = up.run_ok(&["repo", "log", "site", "--limit", "1"]);
     assert!(table.contains("deleted") && table.contains("and 20 more"), "{table}");
 
-    up.set_goal("replicas-packed", &["param.size=1KiB"]);
+    up.policy().set_goal("replicas-packed", &["param.size=1KiB"]);
     let old = up.replicas("site");
     wait_until("every replica is repacked", secs(120), || {
         let is_done = old.iter().all(|replica| has_cruft_pack(&replica.path));
         if is_done { Ok(()) } else { Err(up.run_ok(&["why", "site"])) }
     });
-    up.set_policy(&["--unset", "goals.replicas-packed.param.size"]);
+    up.policy().unset(&["goals.replicas-packed.param.size"]);
     let drained: Vec<_> = old.iter().map(|replica| replica.fileserver.as_str()).collect();
     up.run_ok(
         &[&["fileserver", "evacuate", "--watch", "--timeout", "120s"], &drained[..]].concat(),
@@ -120,7 +120,7 @@ fn a_replica_that_missed_a_branch_gets_what_undo_needs_and_nothing_purged() {
     let path = directory.path();
     let settings = format!("[goals]\nschedule = \"{QUIET_SCHEDULE}\"\n");
     let mut fleet = TestFleet::start(path, &TestDatabase::sqlite(path).url, 3, &settings);
-    fleet.schedule_goals(&["replicas-match", "replicas-scrubbed", "inventory-matches"], 5);
+    fleet.policy().schedule(&["replicas-match", "replicas-scrubbed", "inventory-matches"], 5);
     // The other replicas keep the purged commit, so that the resync could fetch it.
     fleet.run_ok(&[
         "exception",

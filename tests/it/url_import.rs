@@ -67,7 +67,7 @@ fn imports_carry_refs_head_and_lfs_objects_from_paths_http_and_ssh() {
         fs::create_dir(root.join(name)).unwrap();
     }
     let mut fleet = TestFleet::start(root, &TestDatabase::sqlite(root).url, 1, SETTINGS);
-    fleet.set_policy(&["replication.minimum=1"]);
+    fleet.policy().set(&["replication.minimum=1"]);
     let source = small(root, "site", 1);
     git(&source, &["symbolic-ref", "--delete", "refs/heads/alias"]);
     git(&source, &["checkout", "-q", "-b", "trunk"]);
@@ -192,7 +192,7 @@ fn interrupted_import_deletes_its_clone_and_stops_git() {
     let root = directory.path();
     fs::create_dir(root.join("tmp")).unwrap();
     let fleet = TestFleet::start(root, &TestDatabase::sqlite(root).url, 1, SETTINGS);
-    fleet.set_policy(&["replication.minimum=1"]);
+    fleet.policy().set(&["replication.minimum=1"]);
     let pid_file = root.join("pid");
     let mut pid = String::new();
     let ssh = format!("sh -c 'echo $$ >{}; exec sleep 300' --", pid_file.display());

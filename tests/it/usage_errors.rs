@@ -244,7 +244,7 @@ fn invalid_goal_override_is_refused() {
         let printed = String::from_utf8_lossy(&output.stderr);
         assert!(!output.status.success() && printed.contains(expected), "{printed}");
     }
-    up.set_goal("replicas-suffice", &["param.resync_timeout=7m"]);
+    up.policy().set_goal("replicas-suffice", &["param.resync_timeout=7m"]);
 }
 
 #[test]

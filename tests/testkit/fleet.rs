@@ -2,10 +2,11 @@
 
 use super::fault_proxy::FaultProxy;
 use super::mtls::read_credentials;
+use super::policy::PolicyEditor;
 use super::port::free_port;
 use super::process::{Process, expect_success, json_output, run_on_database, trued};
 use super::up::{QUIET_SCHEDULE, ReplicaInfo, check_goals_met, replicas};
-use super::{goals, secs, wait_until};
+use super::{secs, wait_until};
 use serde_json::Value;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
@@ -401,30 +402,8 @@ impl TestFleet {
         expect_success(arguments, self.run(arguments), || self.logs())
     }
 
-    /// Runs `trued policy set`, confirming whatever the change requires.
-    #[track_caller]
-    pub fn set_policy(&self, arguments: &[&str]) {
-        goals::set_policy(arguments, |arguments| self.run(arguments));
-    }
-
-    /// Sets values of one goal, such as `mode=observe`.
-    #[track_caller]
-    pub fn set_goal(&self, goal: &str, values: &[&str]) {
-        goals::set_goal(goal, values, |arguments| self.run(arguments));
-    }
-
-    /// Evaluates the named goals every `seconds`.
-    #[track_caller]
-    pub fn schedule_goals(&self, names: &[&str], seconds: u32) {
-        let schedule = |name| format!("goals.{name}.schedule=*/{seconds} * * * * *");
-        let values: Vec<_> = names.iter().map(schedule).collect();
-        self.set_policy(&values.iter().map(String::as_str).collect::<Vec<_>>());
-    }
-
-    /// Puts goal and repair files, given as path and text, in force.
-    #[track_caller]
-    pub fn apply(&self, files: &[(&str, &str)]) {
-        goals::apply(&self.url, files);
+    pub fn policy(&self) -> PolicyEditor {
+        PolicyEditor::new(&self.database_url)
     }
 
     /// Overrides a limit.

@@ -1,4 +1,4 @@
-//! Changes the goals of a running fleet, confirming whatever the change requires.
+//! Changes the goals of a running fleet, through the plan and its gate.
 
 use super::process::expect_success;
 use super::secs;
@@ -52,19 +52,6 @@ pub fn run_confirmed(arguments: &[&str], run: impl Fn(&[&str]) -> Output) -> Str
     expect_success(arguments, output, String::new)
 }
 
-/// Runs `trued policy set ARGUMENTS`, confirming whatever the change requires.
-#[track_caller]
-pub fn set_policy(arguments: &[&str], run: impl Fn(&[&str]) -> Output) {
-    run_confirmed(&[&["policy", "set"], arguments].concat(), run);
-}
-
-/// Sets values of one goal, such as `mode=observe`.
-#[track_caller]
-pub fn set_goal(goal: &str, values: &[&str], run: impl Fn(&[&str]) -> Output) {
-    let values: Vec<_> = values.iter().map(|value| format!("goals.{goal}.{value}")).collect();
-    set_policy(&values.iter().map(String::as_str).collect::<Vec<_>>(), run);
-}
-
 /// The status code and body of an API response.
 #[derive(Debug)]
 pub struct ApiResponse {
@@ -81,34 +68,16 @@ pub fn active_revision(url: &str) -> i64 {
 
 /// Asks the API to apply `files`, given as path and text, on top of revision `base`, accepting
 /// every risk. Returns `None` if no complete response arrives.
-pub fn request_edit(
-    url: &str,
-    base: i64,
-    files: &[(&str, &str)],
-    confirm: Option<u64>,
-) -> Option<ApiResponse> {
+pub fn request_edit(url: &str, base: i64, files: &[(&str, &str)]) -> Option<ApiResponse> {
     let files: BTreeMap<_, _> = files.iter().copied().collect();
     let request = json!({
         "source": { "edit": files },
         "base": base,
-        "confirm": confirm,
         "accept": RiskKind::ALL,
         "reason": "a test",
         "dry_run": false,
     });
     call(url, "POST", "/revisions", &request.to_string())
-}
-
-/// Puts `files` in force on top of the active revision, with the confirmation that it needs.
-#[track_caller]
-pub fn apply(url: &str, files: &[(&str, &str)]) {
-    let base = active_revision(url);
-    let mut response = request_edit(url, base, files, None).expect("no response");
-    if response.status >= 300 {
-        let confirm = requested_confirmation(&response.body.to_string());
-        response = request_edit(url, base, files, confirm).expect("no response");
-    }
-    assert!(response.status < 300, "{response:#?}");
 }
 
 fn call(url: &str, method: &str, path: &str, body: &str) -> Option<ApiResponse> {

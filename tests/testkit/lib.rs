@@ -1,6 +1,8 @@
 //! Set-up code that the tests of several crates share.
 //!
-//! This crate depends only on the base crates, `git` and `rpc`, so that it compiles early.
+//! This crate depends only on the base crates, `git`, `rpc` and `revisions`, so that it compiles
+//! early.
+//!
 //! Tests run as threads of one process (`cargo test`) or as one process each (`cargo nextest`), so
 //! nothing here may rely on a static to keep tests apart.
 
@@ -21,6 +23,7 @@ pub mod jwt;
 pub mod mtls;
 pub mod placement;
 pub mod plans;
+pub mod policy;
 pub mod port;
 pub mod postgres;
 pub mod process;

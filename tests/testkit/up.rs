@@ -1,8 +1,9 @@
 //! Runs `trued up` in a temporary directory and runs commands against it.
 
 use super::git::git_succeeds;
+use super::policy::PolicyEditor;
 use super::process::{Process, expect_success, json_output, trued};
-use super::{goals, secs, wait_until_with_diagnostics};
+use super::{secs, wait_until_with_diagnostics};
 use serde_json::Value;
 use std::path::{Path, PathBuf};
 use std::process::Output;
@@ -131,30 +132,15 @@ impl LocalFleet {
         json_output(arguments, |arguments| self.run(arguments))
     }
 
-    /// Runs `trued policy set`, confirming whatever the change requires.
-    #[track_caller]
-    pub fn set_policy(&self, arguments: &[&str]) {
-        goals::set_policy(arguments, |arguments| self.run(arguments));
+    /// Returns the URL of the fleet's database.
+    pub fn database_url(&self) -> String {
+        let given = self.arguments.iter().skip_while(|flag| *flag != "--database-url").nth(1);
+        let default = || format!("sqlite:{}", self.data().join("trued.db").display());
+        given.cloned().unwrap_or_else(default)
     }
 
-    /// Sets values of one goal, such as `mode=observe`.
-    #[track_caller]
-    pub fn set_goal(&self, goal: &str, values: &[&str]) {
-        goals::set_goal(goal, values, |arguments| self.run(arguments));
-    }
-
-    /// Evaluates the named goals every `seconds`.
-    #[track_caller]
-    pub fn schedule_goals(&self, names: &[&str], seconds: u32) {
-        let schedule = |name| format!("goals.{name}.schedule=*/{seconds} * * * * *");
-        let values: Vec<_> = names.iter().map(schedule).collect();
-        self.set_policy(&values.iter().map(String::as_str).collect::<Vec<_>>());
-    }
-
-    /// Puts goal and repair files, given as path and text, in force.
-    #[track_caller]
-    pub fn apply(&self, files: &[(&str, &str)]) {
-        goals::apply(&self.url(), files);
+    pub fn policy(&self) -> PolicyEditor {
+        PolicyEditor::new(self.database_url())
     }
 
     /// Returns all output of `trued up` so far.

@@ -82,7 +82,7 @@ impl Drill {
 
     /// Loses a push too, because the fleet would otherwise restore the backup by itself.
     fn lose_replicas(&mut self) {
-        self.fleet.set_goal("backups-current", &["param.delay=1h"]);
+        self.fleet.policy().set_goal("backups-current", &["param.delay=1h"]);
         let url = format!("http://{}/{SITE}.git", self.fleet.add_router("rt-1", &[]).git);
         git(&self.source, &["commit", "-q", "--allow-empty", "-m", "not backed up"]);
         git_client_ok(&self.source, &["push", &url, "main"]);

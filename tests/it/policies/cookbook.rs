@@ -143,7 +143,7 @@ impl PolicyFleet {
         git_client_ok(directory, &["clone", "-q", &self.url("team/site"), "burst"]);
         let clone = directory.join("burst");
         // Agents merge small packs before the default limit is reached.
-        self.fleet.set_goal("replicas-packed", &["param.packs=2"]);
+        self.fleet.policy().set_goal("replicas-packed", &["param.packs=2"]);
         for _ in 0..22 {
             git(&clone, &["commit", "-q", "--allow-empty", "-m", "more"]);
             git_client_ok(&clone, &["push", "-q", "origin", "main"]);
@@ -314,7 +314,7 @@ fn six_recipes_converge_together_in_three_zones() {
     }
     let before = test.live_replicas().without_repository("tmp/young");
     let plan = test.fleet.json(&["plan", drafts.to_str().unwrap()]);
-    test.fleet.apply(&files);
+    test.fleet.policy().install(&files);
     test.evaluate(&goals.map(|goal| goal.name));
     test.converge();
     plans::assert_predicted(&plan, &before, &test.live_replicas());
@@ -340,7 +340,7 @@ fn every_repository_that_is_read_has_a_time_of_use() {
     let database = TestDatabase::sqlite(directory.path());
     let mut test = PolicyFleet::start(directory.path(), &database.url, &[1], "100GiB");
     test.fleet.add_router("rt-1", &[]);
-    test.fleet.set_policy(&["replication.default=1", "replication.minimum=1"]);
+    test.fleet.policy().set(&["replication.default=1", "replication.minimum=1"]);
     test.fleet.run_ok(&["repo", "create", "unread"]);
     for name in (0..60).map(|n| format!("read/{n}")) {
         test.fleet.run_ok(&["repo", "create", &name]);

@@ -95,7 +95,7 @@ impl PolicyFleet {
     fn assert_moves(&self, rule: &Recipe, moves: usize, holds: impl Fn() -> bool) {
         let before = self.finished_copies().len();
         let url = &self.fleet.url;
-        let response = request_edit(url, active_revision(url), &[(&rule.path(), &rule.text)], None);
+        let response = request_edit(url, active_revision(url), &[(&rule.path(), &rule.text)]);
         let body = response.unwrap().body;
         let plan = &body["plan"];
         for list in ["warnings", "risks"] {
@@ -168,7 +168,9 @@ fn assert_rules_converge_and_hold(directory: &Path, url: &str) {
     }
     test.trued("fileserver label fs-1 fs-2 fs-4 fs-5 fs-6 fs-7 fs-8 fs-9 fs-10 region=eu");
     let residency = recipe("eu-stays-in-eu");
-    test.fleet.apply(&[(&residency.path(), &residency.text), ("policy.toml", EAGER_BALANCER)]);
+    test.fleet
+        .policy()
+        .install(&[(&residency.path(), &residency.text), ("policy.toml", EAGER_BALANCER)]);
     let movers = ["giants-apart", "one-on-ssd", "forks-away", "forks-follow", "disks-balance"];
     let movers = movers.map(str::to_owned);
     test.settle("the rules and the balancer agree", || {

@@ -189,7 +189,7 @@ fn strictly_placed_objects_never_reach_a_forbidden_disk() {
     });
     test.converge();
 
-    test.fleet.set_goal("disks-balance", &["mode=observe"]);
+    test.fleet.policy().set_goal("disks-balance", &["mode=observe"]);
     test.assert_evacuation_copies_once(4, &NAMES);
     assert_eq!(NAMES.map(|name| test.holders(name)), [[1, 2, 5]; 5]);
 
@@ -233,7 +233,7 @@ fn initial_labels_obey_a_strict_rule_and_later_changes_announce_a_move() {
     let directory = tempfile::tempdir().unwrap();
     let database = TestDatabase::sqlite(directory.path());
     let test = PolicyFleet::start(directory.path(), &database.url, &[1, 2, 3], "100GiB");
-    test.fleet.apply(&[("goals/confined.sql", CONFINED)]);
+    test.fleet.policy().install(&[("goals/confined.sql", CONFINED)]);
     test.evaluate(&["confined".to_owned()]);
     let source = heavy(directory.path(), "source", 100);
     let source = source.to_str().unwrap();
