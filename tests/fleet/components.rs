@@ -206,7 +206,7 @@ impl ChaosFleet {
         format!("{hub}:{}", proxy.port)
     }
 
-    fn database_url(&self) -> String {
+    pub fn database_url(&self) -> String {
         self.database.url(&self.network)
     }
 

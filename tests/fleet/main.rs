@@ -43,7 +43,7 @@ use std::sync::Mutex;
 use std::time::Duration;
 use storage_limit::Tenant;
 use transport::Endpoints;
-use trued_testkit::secs;
+use trued_testkit::{history, secs};
 
 /// Most seconds of faults in one round.
 const MAX_STORM_SECONDS: u64 = 120;
@@ -194,6 +194,7 @@ fn run(
     }
     convergence::check_leftovers(fleet, model, convergence::RECOVERY_TIMEOUT);
     resources.check_growth(fleet, &model.judge);
+    history::assert_no_overlapping_attempts(&history::attempts(&fleet.database_url()));
     convergence::check_shutdown(fleet, model, faults.count());
 }
 

@@ -13,11 +13,9 @@ use std::time::{Duration, Instant};
 use trued_testkit::engine::TestDatabase;
 use trued_testkit::fault_proxy::{FaultProxy, ProxyMode};
 use trued_testkit::fleet::TestFleet;
-use trued_testkit::git::{
-    git, git_client, git_client_ok, git_succeeds, output_text, retry_transient,
-};
+use trued_testkit::git::{git, git_client, git_succeeds, output_text, retry_transient};
 use trued_testkit::source::{heavy, small};
-use trued_testkit::{goals, history, scaled_timeout, secs, wait_until};
+use trued_testkit::{goals, scaled_timeout, secs, wait_until};
 
 const SETTINGS: &str = "[goals]\nschedule = \"*/30 * * * * *\"\n[router]\nanonymous_reads = true\n\
      anonymous_writes = true\n";
@@ -216,51 +214,6 @@ fn resync_under_load_falls_back_to_short_write_lock() {
     for tip in pushes.tips.values() {
         assert!(all.contains(&format!("{tip} refs/heads/busy")), "{tip} was lost: {all}");
     }
-}
-
-// In another system, thousands of repositories stopped accepting pushes after such a brief
-// outage.
-#[test]
-fn brief_fileserver_outage_loses_no_push_or_replica() {
-    let directory = tempfile::tempdir().expect("create directory");
-    let engine = TestDatabase::sqlite(directory.path());
-    let mut fleet = TestFleet::start(directory.path(), &engine.url, 4, SETTINGS);
-    fleet.policy().schedule(&["replicas-match"], 10);
-    fleet.start_worker();
-    let source = small(&directory.path().join("sources"), "thing", 2);
-    fleet.run_ok(&["repo", "import", source.to_str().expect("text")]);
-    let url = format!("http://{}/thing.git", fleet.add_router("rt-1", &[]).git);
-    let victim = fleet.replicas("thing").remove(0).fileserver;
-    let agent =
-        &fleet.agents[victim["fs-".len()..].parse::<usize>().expect("parse fileserver number") - 1];
-    agent.signal("STOP");
-    let started = Instant::now();
-    for third in 1..=3 {
-        git_client_ok(
-            &source,
-            &["push", "-q", &url, &format!("main:refs/heads/meanwhile-{third}")],
-        );
-        std::thread::sleep(secs(10 * third).saturating_sub(started.elapsed()));
-    }
-    agent.signal("CONT");
-    wait_until("the fileserver is back in service", scaled_timeout(secs(10)), || {
-        let shown = fleet.json(&["fileserver", "show", &victim]);
-        if shown["health"] == "online" && shown["counts_for_replication"] == true {
-            Ok(())
-        } else {
-            Err(shown.to_string())
-        }
-    });
-    assert_eq!(
-        wait_for_identical_refs(|| fleet.replicas("thing"), 3).matches("meanwhile").count(),
-        3
-    );
-    let finished = history::attempts(&engine.url);
-    assert!(
-        finished.iter().all(|attempt| ["resync", "verify"].contains(&attempt.repair.as_str())),
-        "{finished:#?}"
-    );
-    assert_eq!(fleet.replicas("thing").len(), 3);
 }
 
 /// Number of repositories to move.

@@ -1,8 +1,7 @@
-//! Pushes continue while voters are added, while a rack is down, and through two routers at once.
+//! Pushes continue while voters are added, and through two routers at once.
 
 use crate::push::{clone_with_commit, identical_refs, wait_for_identical_refs};
 use crate::router::clone_url;
-use crate::router::read_order;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use trued_testkit::engine::TestDatabase;
@@ -139,56 +138,6 @@ fn mirror_push_with_many_refs_succeeds() {
     let list =
         |repository: &Path| git(repository, &["for-each-ref", "--format=%(objectname) %(refname)"]);
     assert!(list(&dir.join("clone")) == list(&source), "the clone should have every ref");
-}
-
-// Six fileservers, two per rack.
-#[test]
-fn reads_and_pushes_survive_rack_outage() {
-    let directory = tempfile::tempdir().expect("create directory");
-    let engine = TestDatabase::sqlite(directory.path());
-    let mut fleet = TestFleet::start(directory.path(), &engine.url, 0, SETTINGS);
-    for n in 1..=6 {
-        fleet.add_agent_in(n, 1 + (n - 1) % 3, "1GiB".to_owned());
-    }
-    fleet.wait_until_countable();
-    fleet.start_worker();
-    let sources = directory.path().join("sources");
-    for n in 0..6 {
-        small(&sources, &format!("r{n}"), 2);
-    }
-    fleet.run_ok(&["repo", "import", sources.to_str().expect("text")]);
-    let router = fleet.add_router("rt-1", &[]).git;
-    let dir = directory.path().join("clients");
-    std::fs::create_dir(&dir).expect("create directory");
-    // The rack that fails must be one that serves reads.
-    let preferred = read_order(&fleet.json(&["repo", "show", "r0"]))[0].fileserver_number();
-    let rack: Vec<_> = (1..=6).filter(|n| n % 3 == preferred % 3).collect();
-    for n in &rack {
-        fleet.agents[n - 1].kill();
-    }
-    let mut tips = Vec::new();
-    for n in 0..6 {
-        let url = format!("http://{router}/r{n}.git");
-        let work_dir = clone_with_commit(&dir, &url, &format!("c{n}"));
-        git_client_ok(&work_dir, &["push", "-q", "origin", &format!("c{n}")]);
-        let listed =
-            git_client_ok(&work_dir, &["ls-remote", "-q", "origin", &format!("refs/heads/c{n}")]);
-        let tip = git(&work_dir, &["rev-parse", "HEAD"]);
-        assert!(listed.starts_with(&tip), "r{n}: {listed}");
-        tips.push(tip);
-    }
-    for n in rack {
-        fleet.restart_agent(n);
-    }
-    // Goals ignore offline fileservers, so wait for them to be online first.
-    fleet.wait_until_countable();
-    fleet.wait_until_goals_met(secs(120));
-    for (n, tip) in tips.iter().enumerate() {
-        for replica in fleet.replicas(&format!("r{n}")) {
-            let has = references(&replica.path).contains(&format!("{tip} refs/heads/c{n}"));
-            assert!(has, "r{n} on {}", replica.fileserver);
-        }
-    }
 }
 
 #[test]

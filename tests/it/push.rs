@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use trued_testkit::git::{git, git_client, git_client_ok, output_text, retry_transient};
 use trued_testkit::process::signal;
 use trued_testkit::source::{references, small, try_references};
-use trued_testkit::up::{LocalFleet, ReplicaInfo, agent_pid, find_agent};
+use trued_testkit::up::{LocalFleet, ReplicaInfo, agent_pid};
 use trued_testkit::{secs, wait_until};
 
 /// Clones into directory `name` and adds a commit on a new branch of the same name.
@@ -201,66 +201,4 @@ fn push_needs_quorum_and_lagging_replica_catches_up() {
         wait_for_identical_refs(|| up.replicas("thing"), 3)
             .contains(&format!("{tip} refs/heads/one"))
     );
-}
-
-// Fileservers are killed while four clients push to separate branches. Every acknowledged push must
-// reach every replica.
-#[test]
-fn acknowledged_pushes_survive_fileserver_crashes() {
-    let mut up = LocalFleet::start(&["--fileservers", "4"]);
-    let source = small(&up.sources(), "thing", 3);
-    up.run_ok(&["repo", "import", source.to_str().expect("text")]);
-    let dir = up.directory.path().join("clients");
-    std::fs::create_dir(&dir).expect("create directory");
-    let url = clone_url(&up, "thing");
-    let clients: Vec<PathBuf> =
-        (0..4).map(|n| clone_with_commit(&dir, &url, &format!("c{n}"))).collect();
-    let pushes = 12;
-    let kills = 6;
-    let acknowledged: Vec<(String, String)> = std::thread::scope(|scope| {
-        let pushing: Vec<_> = clients
-            .iter()
-            .enumerate()
-            .map(|(n, work_dir)| {
-                scope.spawn(move || {
-                    let push = |k: usize| {
-                        let tip = commit(work_dir, &format!("{n}-{k}"));
-                        let branch = format!("refs/heads/c{n}/{k}");
-                        let output = git_client(
-                            work_dir,
-                            &["push", "-q", "origin", &format!("HEAD:{branch}")],
-                        );
-                        output.status.success().then_some((branch, tip))
-                    };
-                    (0..pushes).filter_map(push).collect::<Vec<_>>()
-                })
-            })
-            .collect();
-        let pid = up.process().pid();
-        for k in 0..kills {
-            let name = format!("fs-{}", 1 + k % 4);
-            let victim = agent_pid(pid, &name);
-            signal(victim, "KILL");
-            wait_until("the agent is restarted", secs(30), || match find_agent(pid, &name) {
-                Some(found) if found != victim => Ok(()),
-                found => Err(format!("{found:?}")),
-            });
-        }
-        pushing
-            .into_iter()
-            .flat_map(|handle| handle.join().expect("client thread panicked"))
-            .collect()
-    });
-    println!("{} of {} pushes were acknowledged", acknowledged.len(), 4 * pushes);
-    // The success count varies, because each agent is killed as soon as the previous one restarts,
-    // before it catches up.
-    assert!(!acknowledged.is_empty(), "no push succeeded");
-    up.wait_until_goals_met(secs(120));
-    let all = wait_for_identical_refs(|| up.replicas("thing"), 3);
-    for (branch, tip) in acknowledged {
-        assert!(
-            all.contains(&format!("{tip} {branch}")),
-            "{branch} was acknowledged but lost: {all}"
-        );
-    }
 }

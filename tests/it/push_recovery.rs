@@ -32,7 +32,8 @@ fn crash_during_push(engine: &TestDatabase, directory: &Path, crashes: [RouterCr
     for (point, committed, push_follows) in crashes {
         let branch = format!("refs/heads/{point}");
         std::fs::write(fleet.failpoints_file(), point).expect("written");
-        let broken = git_client(&work_dir, &["push", "-q", &urls[0], &format!("{tip}:{branch}")]);
+        let [first, second] = ["a", "b"].map(|name| format!("{tip}:{branch}/{name}"));
+        let broken = git_client(&work_dir, &["push", "-q", "--atomic", &urls[0], &first, &second]);
         assert!(!broken.status.success(), "the push should fail when the router exits at {point}");
         wait_until("the router has exited", secs(30), || {
             if fleet.routers[0].has_exited() { Ok(()) } else { Err("still running".to_owned()) }
@@ -51,8 +52,8 @@ fn crash_during_push(engine: &TestDatabase, directory: &Path, crashes: [RouterCr
         }
         let all = wait_for_identical_refs(|| fleet.replicas("thing"), 3);
         assert_eq!(
-            all.contains(&format!("{tip} {branch} ")),
-            committed,
+            all.matches(&format!("{tip} {branch}/")).count(),
+            if committed { 2 } else { 0 },
             "{point}, {push_follows}: {all}"
         );
         fleet.restart_router(1);

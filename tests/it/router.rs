@@ -1,20 +1,18 @@
-//! Real Git clients reading through a router: all protocols, crashed and hung fileservers, a
-//! database outage and a partitioned router.
+//! Real Git clients reading through a router: all protocols, a database outage, and a router
+//! that is partitioned, killed or stopped.
 
 use serde_json::Value;
 use std::io::{Read as _, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Instant;
 use trued_db::testing::postgres_server;
 use trued_model::id::{FileserverId, RepositoryId};
 use trued_testkit::engine::TestDatabase;
 use trued_testkit::fleet::{RouterAddresses, TestFleet};
-use trued_testkit::git::{git, git_client, git_client_ok, git_command, git_succeeds, output_text};
+use trued_testkit::git::{git, git_client, git_client_ok, git_command, output_text};
 use trued_testkit::postgres::PostgresServer;
-use trued_testkit::process::signal;
-use trued_testkit::source::{many_references, references, small};
+use trued_testkit::source::{many_references, small};
 use trued_testkit::up::{LocalFleet, ReplicaInfo, replicas};
 use trued_testkit::{secs, wait_until};
 
@@ -132,11 +130,6 @@ fn assert_gzip_fetch(dir: &Path, url: &str) {
     assert_eq!(fetched.lines().count(), 400);
 }
 
-/// Total number of reads; override with `TRUED_TEST_READS` (2,000 for a full run).
-fn read_count() -> usize {
-    std::env::var("TRUED_TEST_READS").ok().and_then(|text| text.parse().ok()).unwrap_or(160)
-}
-
 const SETTINGS: &str = "[goals]\nschedule = \"0 0 0 1 1 *\"\n[router]\nanonymous_reads = true\n";
 
 fn fleet(directory: &Path, database_url: &str, more: &str) -> (TestFleet, PathBuf) {
@@ -147,125 +140,6 @@ fn fleet(directory: &Path, database_url: &str, more: &str) -> (TestFleet, PathBu
     }
     fleet.run_ok(&["repo", "import", sources.to_str().expect("text")]);
     (fleet, sources)
-}
-
-/// Runs `count` clones and ref listings from concurrent clients and returns the errors.
-fn run_reads(
-    dir: &Path,
-    router: &str,
-    count: usize,
-    meanwhile: impl FnOnce(&AtomicBool),
-) -> Vec<String> {
-    let next = AtomicUsize::new(0);
-    let finished = AtomicBool::new(false);
-    let mut failed = Vec::new();
-    std::thread::scope(|scope| {
-        let clients: Vec<_> = (0..4)
-            .map(|_| {
-                scope.spawn(|| {
-                    let mut failed = Vec::new();
-                    loop {
-                        let n = next.fetch_add(1, Ordering::Relaxed);
-                        if n >= count {
-                            return failed;
-                        }
-                        let url = format!("http://{router}/r{}.git", n % 4);
-                        let target = format!("c{n}");
-                        let started = Instant::now();
-                        let output = match n % 3 {
-                            0 => git_client(dir, &["ls-remote", "-q", &url]),
-                            1 => git_client(dir, &["clone", "-q", "--bare", &url, &target]),
-                            _ => git_client(
-                                dir,
-                                &["clone", "-q", "--bare", "--depth", "1", &url, &target],
-                            ),
-                        };
-                        if !output.status.success() {
-                            failed.push(format!(
-                                "{n} after {:?}: {}",
-                                started.elapsed(),
-                                output_text(&output)
-                            ));
-                        }
-                        let _ = std::fs::remove_dir_all(dir.join(&target));
-                    }
-                })
-            })
-            .collect();
-        let watch = scope.spawn(|| {
-            for client in clients {
-                failed.extend(client.join().expect("client thread panicked"));
-            }
-            finished.store(true, Ordering::Relaxed);
-        });
-        meanwhile(&finished);
-        watch.join().expect("watcher thread panicked");
-    });
-    failed
-}
-
-#[test]
-fn reads_survive_rolling_fileserver_failures() {
-    let directory = tempfile::tempdir().expect("create directory");
-    let engine = TestDatabase::sqlite(directory.path());
-    let (mut fleet, sources) = fleet(directory.path(), &engine.url, "");
-    let RouterAddresses { git: router, metrics: metrics_address, .. } =
-        fleet.add_router("rt-1", &[]);
-    let dir = directory.path().join("clones");
-    std::fs::create_dir(&dir).expect("create directory");
-    let mut killed = 0;
-    let mut stopped = 0;
-    // Start with a fileserver that serves reads. A short run may not reach the others.
-    let first = read_order(&fleet.json(&["repo", "show", "r1"]))[0].fileserver_number();
-    let failed = run_reads(&dir, &router, read_count(), |finished| {
-        for n in (0..3).cycle().skip(first - 1) {
-            if finished.load(Ordering::Relaxed) {
-                break;
-            }
-            if killed > stopped {
-                signal(fleet.agents[n].pid(), "STOP");
-                std::thread::sleep(secs(3));
-                signal(fleet.agents[n].pid(), "CONT");
-                stopped += 1;
-            } else {
-                fleet.agents[n].kill();
-                std::thread::sleep(secs(1));
-                fleet.restart_agent(n + 1);
-                killed += 1;
-            }
-            wait_until("the agent responds again", secs(30), || fleet.check_agent(n + 1));
-        }
-    });
-    assert!(
-        failed.is_empty(),
-        "{} of {}: {failed:#?}\n{}",
-        failed.len(),
-        read_count(),
-        fleet.logs()
-    );
-    assert!(killed > 0, "nothing was killed");
-    let metrics = http_get(&metrics_address, "/metrics");
-    let failovers = metrics
-        .lines()
-        .find(|line| line.starts_with("trued_router_read_failovers_total"))
-        .expect("missing metric");
-    assert!(http_get(&metrics_address, "/readyz").contains("200 OK"));
-    println!("{} reads, {killed} killed, {stopped} stopped; {failovers}", read_count());
-    assert_ne!(
-        failovers, "trued_router_read_failovers_total 0",
-        "no read failed over, so nothing was tested"
-    );
-    git_client_ok(&dir, &["clone", "-q", "--mirror", &format!("http://{router}/r1"), "last"]);
-    assert!(git_succeeds(&dir.join("last"), &["fsck", "--strict"]));
-    fleet.routers[0].signal("TERM");
-    wait_until("the router reports not ready", secs(20), || {
-        let response = http_get(&metrics_address, "/readyz");
-        if response.contains("503") { Ok(()) } else { Err(response) }
-    });
-    assert_eq!(fleet.routers[0].wait_for_exit(secs(45)), Some(0), "{}", fleet.logs());
-    assert!(
-        references(&sources.join("r1")).contains(&git(&dir.join("last"), &["rev-parse", "main"]))
-    );
 }
 
 #[test]
@@ -404,7 +278,7 @@ fn status_fails_while_the_only_router_is_dead() {
     let engine = TestDatabase::sqlite(directory.path());
     let mut fleet = TestFleet::start(directory.path(), &engine.url, 3, SETTINGS);
     fleet.start_worker();
-    fleet.add_router("rt-1", &[]);
+    let probes = fleet.add_router("rt-1", &[]).metrics;
     let await_status = |fleet: &TestFleet, is_up: bool| {
         wait_until("status shows the router's state", secs(90), || {
             let output = fleet.run(&["status"]);
@@ -424,4 +298,12 @@ fn status_fails_while_the_only_router_is_dead() {
     await_status(&fleet, false);
     fleet.restart_router(1);
     await_status(&fleet, true);
+
+    // A load balancer must learn of a shutdown before the router stops listening.
+    fleet.routers[0].signal("TERM");
+    wait_until("the router reports not ready", secs(20), || {
+        let response = http_get(&probes, "/readyz");
+        if response.contains("503") { Ok(()) } else { Err(response) }
+    });
+    assert_eq!(fleet.routers[0].wait_for_exit(secs(45)), Some(0), "{}", fleet.logs());
 }

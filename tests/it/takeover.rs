@@ -1,7 +1,6 @@
-//! Worker takeover and controller crashes, with components as separate processes.
+//! Worker takeover, with components as separate processes.
 //! `TRUED_TEST_MEBIBYTES` sets the size of the interrupted transfer (default 24).
 
-use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 use trued_db::testing::postgres_server;
@@ -9,13 +8,11 @@ use trued_model::grant::Endpoint;
 use trued_model::id::RepositoryId;
 use trued_model::wire::{QuarantineRequest, calls, scope};
 use trued_rpc::AgentClient;
-use trued_testkit::corruption::CORRUPTIONS;
 use trued_testkit::engine::TestDatabase;
 use trued_testkit::fleet::TestFleet;
 use trued_testkit::mtls::read_credentials;
-use trued_testkit::rng::TestRng;
-use trued_testkit::source::{heavy, small};
-use trued_testkit::up::{ReplicaInfo, assert_healthy, check_healthy};
+use trued_testkit::source::heavy;
+use trued_testkit::up::{ReplicaInfo, assert_healthy};
 use trued_testkit::{history, is_full_run, scaled_timeout, secs, wait_until};
 
 /// Uses short leases so that they expire during the test.
@@ -107,58 +104,6 @@ fn worker_resuming_after_lease_expiry_is_fenced() {
         assert_old_epoch_rejected(&fleet, &partial.fileserver);
         fleet.wait_until_goals_met(CONVERGENCE_TIMEOUT);
         assert_healthy(&fleet.replicas("heavy"), &source, 4);
-    }
-}
-
-#[test]
-fn repairs_converge_despite_repeated_controller_crashes() {
-    let directory = tempfile::tempdir().expect("create directory");
-    let engine = TestDatabase::sqlite(directory.path());
-    let mut fleet = TestFleet::start(directory.path(), &engine.url, 4, SETTINGS);
-    fleet.policy().schedule(&["inventory-matches", "replicas-match", "replicas-suffice"], 5);
-    let (repositories, crashes) = if is_full_run() { (40, 50) } else { (10, 10) };
-    fleet.start_worker();
-    let sources = directory.path().join("sources");
-    for n in 0..repositories {
-        small(&sources, &format!("r{n}"), 2);
-    }
-    fleet.run_ok(&["repo", "import", sources.to_str().expect("text")]);
-    fleet.wait_until_goals_met(secs(90));
-    let mut rng = TestRng::new(0x5eed);
-    let mut applied = BTreeMap::<_, u32>::new();
-    let started = std::time::Instant::now();
-    let first = rng.below(repositories);
-    for (turn, (kind, corrupt)) in (0..crashes).zip(CORRUPTIONS.iter().cycle()) {
-        let name = format!("r{}", (first + turn) % repositories);
-        let replicas = fleet.replicas(&name);
-        // Check the other replicas on disk, whatever the database says, so that a healthy one
-        // always remains.
-        if check_healthy(&replicas, &sources.join(&name)).is_ok()
-            && corrupt(&replicas[rng.index(3)].path)
-        {
-            *applied.entry(kind).or_default() += 1;
-        }
-        std::thread::sleep(Duration::from_millis(rng.below(1000)));
-        fleet.controller.as_mut().expect("running").kill();
-        fleet.start_controller();
-    }
-    assert_eq!(applied.len(), CORRUPTIONS.len(), "{applied:?}");
-    let fault_duration = started.elapsed();
-    wait_until("every replica is healthy again", secs(180), || {
-        (0..repositories)
-            .map(|n| format!("r{n}"))
-            .try_for_each(|name| check_healthy(&fleet.replicas(&name), &sources.join(&name)))
-    });
-    // Both waits share a three-minute limit from the last corruption.
-    fleet.wait_until_goals_met((fault_duration + secs(180)).saturating_sub(started.elapsed()));
-    println!(
-        "corruptions in {fault_duration:.0?}: {applied:?}; all goals met after {:.0?}",
-        started.elapsed()
-    );
-    history::assert_no_overlapping_attempts(&history::attempts(&engine.url));
-    for n in 0..repositories {
-        let name = format!("r{n}");
-        assert_healthy(&fleet.replicas(&name), &sources.join(&name), 3);
     }
 }
 

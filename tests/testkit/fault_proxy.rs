@@ -25,8 +25,6 @@ pub enum ProxyMode {
     All,
     /// Closes all connections.
     Blocked,
-    /// Forwards requests and drops responses.
-    DropResponses,
     /// Delays checksum requests until more pushes finish, simulating a repository with very many
     /// refs.
     DelayChecksums,
@@ -200,12 +198,11 @@ async fn forward(
         mode == ProxyMode::Blocked || (is_encrypted && mode == ProxyMode::DelayChecksums)
     };
     let mut buffer = vec![0; 64 << 10];
-    let mut lost = false;
     loop {
         let read = tokio::select! {
             read = from.read(&mut buffer) => read,
             changed = mode_rx.changed() => {
-                if changed.is_err() || lost || must_close(*mode_rx.borrow_and_update()) {
+                if changed.is_err() || must_close(*mode_rx.borrow_and_update()) {
                     return;
                 }
                 continue;
@@ -219,10 +216,7 @@ async fn forward(
             wait_for_pushes(&mut pushes.subscribe(), &mut mode_rx).await;
         }
         let mode = *mode_rx.borrow();
-        if mode == ProxyMode::DropResponses && pushes.is_none() {
-            lost = true;
-        } else if lost
-            || must_close(mode)
+        if must_close(mode)
             || to.write_all(&buffer[..count]).await.is_err()
             || to.flush().await.is_err()
         {

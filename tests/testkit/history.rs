@@ -23,9 +23,10 @@ const HISTORY_QUERY: &str = r"
       SELECT repository_id AS repository, repair, outcome, epoch, queued_at, started_at,
              finished_at, COALESCE(CAST(plan->'write_lock' AS TEXT), '') = 'true' AS write_lock
         FROM attempt_history
+       WHERE repository_id IS NOT NULL
     ORDER BY finished_at, id";
 
-/// Returns all finished attempts in order of completion.
+/// Returns all finished attempts on repositories, in order of completion.
 pub fn attempts(url: &str) -> Vec<FinishedAttempt> {
     rows(url, HISTORY_QUERY)
 }

@@ -1,133 +1,39 @@
-//! Two controllers, three workers and six agents under random kills, corruption, pauses beyond the
-//! lease and clock jumps.
+//! Two controllers and three workers whose clocks jump.
 
 use crate::takeover::CONVERGENCE_TIMEOUT;
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use trued_db::testing::postgres_server;
 use trued_goals::schedule::Timetable;
 use trued_model::Timestamp;
-use trued_testkit::corruption::CORRUPTIONS;
 use trued_testkit::engine::TestDatabase;
 use trued_testkit::fleet::TestFleet;
 use trued_testkit::process::faketime;
-use trued_testkit::rng::TestRng;
 use trued_testkit::source::{heavy, small};
-use trued_testkit::up::{assert_healthy, check_healthy};
+use trued_testkit::up::check_healthy;
 use trued_testkit::{history, is_long, scaled_timeout, secs, wait_until};
 
-const SCHEDULE: &str = "*/5 * * * * *";
 /// Evaluates every goal at least once per long transfer, and so once per clock jump.
-const SKEW_SCHEDULE: &str = "*/10 * * * * *";
-const REPOSITORIES: u64 = 12;
+const SCHEDULE: &str = "*/10 * * * * *";
 /// Attempt lease.
 const LEASE: Duration = secs(9);
-/// How long a worker is paused.
-const PAUSE_DURATION: Duration = secs(12);
 /// At 1 MiB/s, a repository of this size takes longer than a lease to copy.
 const MEBIBYTES: usize = 12;
 
-/// Duration of fault injection: 30 seconds, or `TRUED_TEST_LONG` seconds.
-fn fault_duration() -> Duration {
-    secs(std::env::var("TRUED_TEST_LONG").ok().and_then(|text| text.parse().ok()).unwrap_or(30))
-}
-
-fn seed() -> u64 {
-    let given = std::env::var("TRUED_TEST_SEED").ok().and_then(|text| text.parse().ok());
-    let seed = given.unwrap_or_else(|| u64::from(std::process::id()) * 7919 + 1);
-    println!("TRUED_TEST_SEED={seed}");
-    seed
-}
-
-fn fleet(directory: &Path, engine: &TestDatabase, repositories: u64, schedule: &str) -> TestFleet {
+fn fleet(directory: &Path, engine: &TestDatabase) -> TestFleet {
     let lease = LEASE.as_secs();
-    let settings = format!("[goals]\nschedule = \"{schedule}\"\n[worker]\nlease = \"{lease}s\"\n");
+    let settings = format!("[goals]\nschedule = \"{SCHEDULE}\"\n[worker]\nlease = \"{lease}s\"\n");
     let mut fleet = TestFleet::start(directory, &engine.url, 6, &settings);
     fleet.add_controller("ctl-2");
     for _ in 0..3 {
         fleet.start_worker();
     }
     let sources = directory.join("sources");
-    for n in 0..repositories {
+    for n in 0..3 {
         small(&sources, &format!("r{n}"), 2);
     }
     fleet.run_ok(&["repo", "import", sources.to_str().expect("text")]);
     fleet
-}
-
-// `tests/fleet` injects the same faults in every run.
-#[test]
-fn fleet_converges_after_random_kills_and_corruption() {
-    if !trued_testkit::require_full_run() {
-        return;
-    }
-    let Some(server) = postgres_server() else { return };
-    let directory = tempfile::tempdir().expect("create directory");
-    let engine = TestDatabase::postgres(&server, "many");
-    let mut fleet = fleet(directory.path(), &engine, REPOSITORIES, SCHEDULE);
-    fleet.wait_until_goals_met(secs(90));
-    let sources = directory.path().join("sources");
-    let mut rng = TestRng::new(seed());
-    let started = Instant::now();
-    let mut killed = 0;
-    let mut corrupted = 0;
-    let mut stopped = None::<(usize, Instant)>;
-    // A busy machine injects fewer faults per second, so allow it more time.
-    while started.elapsed() < fault_duration() * if killed >= 5 && corrupted >= 2 { 1 } else { 4 } {
-        if let Some((n, _)) = stopped.take_if(|(_, until)| *until <= Instant::now()) {
-            fleet.workers[n].signal("CONT");
-        }
-        let name = format!("r{}", rng.below(REPOSITORIES));
-        // Commands go to the first controller, which may have just been killed.
-        let replicas = fleet.try_replicas(&name);
-        // Check the other replicas on disk, whatever the database says, so that a healthy one
-        // always remains.
-        if replicas.len() >= 3 && check_healthy(&replicas, &sources.join(&name)).is_ok() {
-            let (_, corrupt) = CORRUPTIONS[rng.index(CORRUPTIONS.len())];
-            corrupted += u32::from(corrupt(&replicas[rng.index(3)].path));
-        }
-        std::thread::sleep(Duration::from_millis(rng.below(1500)));
-        match rng.index(13) {
-            0 => fleet.kill_controller(0),
-            1 => fleet.kill_controller(1),
-            n @ 2..=4 => fleet.kill_worker(n - 2),
-            n @ 5..=10 => fleet.restart_agent(n - 4),
-            _ if stopped.is_some() => continue,
-            _ => {
-                let n = rng.index(3);
-                fleet.workers[n].signal("STOP");
-                stopped = Some((n, Instant::now() + PAUSE_DURATION));
-                continue;
-            }
-        }
-        killed += 1;
-    }
-    if let Some((n, _)) = stopped {
-        fleet.workers[n].signal("CONT");
-    }
-    println!("{killed} components killed, {corrupted} replicas corrupted");
-    assert!(
-        killed >= 5 && corrupted >= 2,
-        "too few faults: {killed} kills, {corrupted} corruptions"
-    );
-    wait_until("every replica is healthy again", secs(240), || {
-        let mut names = (0..REPOSITORIES).map(|n| format!("r{n}"));
-        names.try_for_each(|name| {
-            let replicas = fleet.try_replicas(&name);
-            if replicas.len() < 3 {
-                Err(format!("{name}: {replicas:?}"))
-            } else {
-                check_healthy(&replicas, &sources.join(&name))
-            }
-        })
-    });
-    fleet.wait_until_goals_met(secs(90));
-    for n in 0..REPOSITORIES {
-        let name = format!("r{n}");
-        assert_healthy(&fleet.replicas(&name), &sources.join(&name), 3);
-    }
-    history::assert_no_overlapping_attempts(&history::attempts(&engine.url));
-    assert_no_duplicate_evaluations(&engine.url, SCHEDULE);
 }
 
 // One controller and worker jump an hour ahead and another pair an hour behind, then back, then
@@ -142,7 +48,7 @@ fn clock_skew_causes_no_early_takeover_or_duplicate_evaluation() {
     };
     let directory = tempfile::tempdir().expect("create directory");
     let engine = TestDatabase::postgres(&server, "clocks");
-    let mut fleet = fleet(directory.path(), &engine, 3, SKEW_SCHEDULE);
+    let mut fleet = fleet(directory.path(), &engine);
     let sources = directory.path().join("sources");
     let source = heavy(&sources, "heavy", MEBIBYTES << 20);
     fleet.run_ok(&["repo", "import", source.to_str().expect("text")]);
@@ -228,7 +134,7 @@ fn clock_skew_causes_no_early_takeover_or_duplicate_evaluation() {
         .filter_map(|attempt| Some(attempt.finished_at.since(attempt.started_at?)))
         .max();
     assert!(longest > Some(LEASE), "no attempt outlasted a lease: {completed:#?}");
-    assert_no_duplicate_evaluations(&engine.url, SKEW_SCHEDULE);
+    assert_no_duplicate_evaluations(&engine.url);
 }
 
 /// Returns the environment for a component whose clock offset is read from a file.
@@ -247,8 +153,8 @@ fn faketime_env(library: &str, shift: &Path) -> Vec<(String, String)> {
 /// Asserts that goals are evaluated once per scheduled time. A late evaluation can start just
 /// before the next, so two count as duplicates only if they are close together with no scheduled
 /// time between them.
-fn assert_no_duplicate_evaluations(url: &str, schedule: &str) {
-    let schedule = schedule.parse::<cron::Schedule>().expect("parse schedule");
+fn assert_no_duplicate_evaluations(url: &str) {
+    let schedule = SCHEDULE.parse::<cron::Schedule>().expect("parse schedule");
     let text = r"
         SELECT goal, started_at
           FROM evaluations
