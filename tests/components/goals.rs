@@ -539,7 +539,11 @@ async fn session_is_read_only() {
             SqlEngine::Postgres => "SELECT nextval('racks_id_seq') AS repository_id".to_owned(),
         };
         let problem = evaluate(&source, &goal).await.unwrap_err();
-        assert!(problem.message.to_lowercase().contains("read"), "{problem}");
+        let refusal = match source.engine() {
+            SqlEngine::Sqlite => "the query would write, but goals are read-only (25006)",
+            SqlEngine::Postgres => "cannot execute nextval() in a read-only transaction (25006)",
+        };
+        assert!(problem.message.contains(refusal), "{problem}");
         tables.close().await;
     }
 }

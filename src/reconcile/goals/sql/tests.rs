@@ -186,19 +186,21 @@ fn rejects_denied_functions_in_other_notations() {
 
 #[test]
 fn engine_differences_cannot_hide_statements() {
-    for (engine, sql) in [
-        (SqlEngine::Sqlite, "SELECT $$; ATTACH 'x' AS y; $$"),
-        (SqlEngine::Sqlite, "SELECT /* /* */ 1; ATTACH 'x' AS y; /* */ */ 2"),
-        (SqlEngine::Sqlite, "SELECT E'\\'; ATTACH 'x' AS y; --'"),
-        (SqlEngine::Postgres, "SELECT E'a'\n'b\\''; DELETE FROM x --'"),
-        (SqlEngine::Postgres, "SELECT 1 -- a\r; DELETE FROM x"),
-        (SqlEngine::Postgres, "SELECT U&\"pg!005fsleep\" UESCAPE '!' (1)"),
-        (SqlEngine::Postgres, "SELECT $1"),
-        (SqlEngine::Sqlite, "SELECT ?1"),
-        (SqlEngine::Sqlite, "SELECT @x"),
-        (SqlEngine::Sqlite, "SELECT 1 \0; DELETE FROM x"),
+    use SqlEngine::{Postgres, Sqlite};
+    for (engine, sql, reason) in [
+        (Sqlite, "SELECT $$; ATTACH 'x' AS y; $$", "SQLite has no dollar quotes"),
+        (Sqlite, "SELECT /* /* */ 1; ATTACH 'x' AS y; /* */ */ 2", "a second statement"),
+        (Sqlite, "SELECT E'\\'; ATTACH 'x' AS y; --'", "a second statement"),
+        (Postgres, "SELECT E'a'\n'b\\''; DELETE FROM x --'", "after an E'' string is ambiguous"),
+        (Postgres, "SELECT 1 -- a\r; DELETE FROM x", "a second statement"),
+        (Postgres, "SELECT U&\"pg!005fsleep\" UESCAPE '!' (1)", "U& strings and names"),
+        (Postgres, "SELECT $1", "unexpected character $"),
+        (Sqlite, "SELECT ?1", "unexpected character ?"),
+        (Sqlite, "SELECT @x", "unexpected character @"),
+        (Sqlite, "SELECT 1 \0; DELETE FROM x", "control characters"),
     ] {
-        assert!(parse_on(engine, sql).is_err(), "{sql}");
+        let message = parse_on(engine, sql).unwrap_err().message;
+        assert!(message.contains(reason), "{sql}: {message}");
     }
 }
 

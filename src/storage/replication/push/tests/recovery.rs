@@ -118,7 +118,9 @@ on_each_engine! {
         let text = advertise(&fleet.coordinator, fleet.repository.id, &Client::default(), 0)
             .await
             .unwrap();
-        assert!(!text.is_empty());
+        let text = String::from_utf8_lossy(&text);
+        assert!(text.contains(&format!("{} refs/heads/main", oid('d'))), "{text}");
+        assert_eq!(recover(&fleet).await, RecoveryOutcome::NothingToDo);
     }
 
     async fn gives_up_on_stalled_catch_up(scratch) {
