@@ -8,13 +8,14 @@ use trued_goals::fixture::{self, Expected, Fixture, FixtureCase, FixtureDatabase
 use trued_goals::session::GoalEvaluator;
 use trued_goals::{Goal, SqlEngine, library};
 use trued_model::goal::{GoalEvent, Severity, SubjectKind};
+use trued_testkit::markdown;
 use trued_testkit::recipes::{Recipe, recipe, recipes};
 
 const PAGE: &str = include_str!("../../docs/how-to/write-a-goal.md");
 const FIRST_EXAMPLE: &str = "repositories-are-small";
 
 fn fixtures() -> impl Iterator<Item = Vec<FixtureCase>> {
-    PAGE.split("```toml\n").skip(1).map(|rest| cases(rest.split_once("```").unwrap().0))
+    markdown::code(PAGE, "toml").into_iter().map(cases)
 }
 
 fn recipes_in(page: &str) -> Vec<Recipe> {

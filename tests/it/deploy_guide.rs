@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use trued_db::testing::postgres_server;
 use trued_testkit::engine::TestDatabase;
+use trued_testkit::markdown;
 use trued_testkit::port::free_port;
 use trued_testkit::process::{Process, program};
 use trued_testkit::source::small;
@@ -21,10 +22,8 @@ const PRELUDE: &str = r#"trued() {
 
 /// Returns the lines of the deployment section's code blocks in `language`.
 fn guide_lines(language: &str) -> Vec<String> {
-    let section = GUIDE.split("\n## ").find(|text| text.starts_with("Deploy a fleet\n"));
-    let section = section.expect("the guide has no such section").replace("\\\n", " ");
-    let blocks = section.split("```").skip(1).step_by(2);
-    let lines = blocks.filter_map(|block| block.strip_prefix(language)).flat_map(str::lines);
+    let section = markdown::section(GUIDE, "Deploy a fleet\n").replace("\\\n", " ");
+    let lines = markdown::code(&section, language).into_iter().flat_map(str::lines);
     lines.map(str::trim).filter(|line| !line.is_empty()).map(str::to_owned).collect()
 }
 

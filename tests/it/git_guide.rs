@@ -5,17 +5,13 @@ use std::path::Path;
 use std::process::Command;
 use trued_testkit::git::{isolate, output_text};
 use trued_testkit::goals::{active_revision, write_file};
+use trued_testkit::markdown;
 use trued_testkit::process::program;
 use trued_testkit::source::small;
 use trued_testkit::up::LocalFleet;
 use trued_testkit::{is_full_run, secs, wait_until};
 
 const PAGE: &str = include_str!("../../docs/how-to/manage-goals-in-git.md");
-
-/// Returns the page's shell blocks.
-fn shell_blocks() -> Vec<&'static str> {
-    PAGE.split("```").skip(1).step_by(2).filter_map(|block| block.strip_prefix("sh\n")).collect()
-}
 
 /// Runs commands that must all succeed, and returns their output.
 fn run(up: &LocalFleet, checkout: &Path, commands: &str) -> String {
@@ -36,7 +32,7 @@ fn run(up: &LocalFleet, checkout: &Path, commands: &str) -> String {
 
 #[test]
 fn guide_exports_plans_applies_rolls_back_and_undoes() {
-    let [export, plan, apply, confirm, roll_back, undo] = shell_blocks()[..] else {
+    let [export, plan, apply, confirm, roll_back, undo] = markdown::code(PAGE, "sh")[..] else {
         panic!("the guide's commands have changed");
     };
     let up = LocalFleet::quiet(&["--fileservers", "3"]);

@@ -7,6 +7,7 @@ mod tutorial;
 use std::path::Path;
 use std::process::Command;
 use trued_testkit::git::{isolate, output_text};
+use trued_testkit::markdown::{self, Block};
 use trued_testkit::process::program;
 
 const README: &str = include_str!("../../README.md");
@@ -22,15 +23,14 @@ rm() { command rm "$@" || command rm "$@"; }"#;
 /// Returns the commands in the code blocks of `text`, in order and without comments.
 pub fn commands(text: &str) -> Vec<String> {
     let mut found = Vec::new();
-    for block in text.replace("\\\n", " ").split("```").skip(1).step_by(2) {
-        let (language, body) = block.split_once('\n').unwrap();
+    for Block { language, code, .. } in markdown::blocks(&text.replace("\\\n", " ")) {
         let prompt = match language {
             "sh" => "",
             "console" => "$ ",
             "diff" | "sql" | "text" | "toml" => continue,
-            _ => panic!("cannot tell whether this block has commands: {block}"),
+            _ => panic!("cannot tell whether this block has commands: {code}"),
         };
-        let lines = body.trim().lines().filter_map(|line| line.trim().strip_prefix(prompt));
+        let lines = code.trim().lines().filter_map(|line| line.trim().strip_prefix(prompt));
         found.extend(lines.map(|line| line.split(" # ").next().unwrap().trim().to_owned()));
     }
     found
@@ -54,7 +54,7 @@ fn assert_succeeds(command: &mut Command, logs: impl FnOnce() -> String) {
 fn prose_names_only_commands_that_a_block_runs() {
     for page in [README, TUTORIAL, POLICY, RECOVERY] {
         let run = commands(page);
-        let prose = page.split("```").step_by(2).collect::<String>().replace('\n', " ");
+        let prose = markdown::prose(page).replace('\n', " ");
         for span in prose.split('`').skip(1).step_by(2).filter(|span| span.starts_with("trued ")) {
             assert!(run.iter().any(|line| line.contains(span)), "no test runs `{span}`");
         }

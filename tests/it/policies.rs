@@ -13,6 +13,7 @@ use trued_db::testing::postgres_server;
 use trued_testkit::engine::TestDatabase;
 use trued_testkit::fleet::TestFleet;
 use trued_testkit::goals::builtin;
+use trued_testkit::markdown;
 use trued_testkit::plans::{self, LiveReplicas};
 use trued_testkit::recipes::{Recipe, recipe};
 use trued_testkit::source::heavy;
@@ -23,9 +24,7 @@ const PAGE: &str = include_str!("../../docs/how-to/set-a-policy.md");
 
 /// Returns the code blocks of one language in the section whose heading starts with `heading`.
 fn blocks(heading: &str, language: &str) -> Vec<&'static str> {
-    let section = PAGE.split("\n## ").find(|section| section.starts_with(heading)).expect(heading);
-    let blocks = section.split("```").skip(1).step_by(2);
-    blocks.filter_map(|block| block.strip_prefix(language)?.strip_prefix('\n')).collect()
+    markdown::code(markdown::section(PAGE, heading), language)
 }
 
 /// Splits a `trued` command line into its arguments. Only the last one may be quoted.

@@ -5,19 +5,15 @@ use std::os::unix::fs::PermissionsExt as _;
 use trued_testkit::engine::TestDatabase;
 use trued_testkit::fleet::TestFleet;
 use trued_testkit::git::{git, git_client, git_client_ok, output_text};
+use trued_testkit::markdown;
 use trued_testkit::source::small;
 use trued_testkit::{secs, wait_until};
 
 /// Extracts the documentation's example hook, which reads the pushed objects and rejects a
 /// forbidden file.
 fn example_hook() -> String {
-    let page = std::fs::read_to_string(concat!(
-        env!("CARGO_MANIFEST_DIR"),
-        "/docs/how-to/control-access.md"
-    ))
-    .expect("read docs/how-to/control-access.md");
-    let blocks = page.split("```sh\n").skip(1).filter_map(|rest| rest.split_once("```"));
-    let example = blocks.map(|(block, _)| block).find(|block| block.contains("id_rsa"));
+    let page = include_str!("../../docs/how-to/control-access.md");
+    let example = markdown::code(page, "sh").into_iter().find(|block| block.contains("id_rsa"));
     example.expect("missing example hook").to_owned()
 }
 

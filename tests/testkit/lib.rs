@@ -20,6 +20,7 @@ pub mod goals;
 pub mod history;
 pub mod http;
 pub mod jwt;
+pub mod markdown;
 pub mod mtls;
 pub mod placement;
 pub mod plans;

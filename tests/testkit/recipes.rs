@@ -1,5 +1,6 @@
 //! Finds the goals that the documentation tells its readers to copy.
 
+use crate::markdown::{self, Block};
 use std::path::{Path, PathBuf};
 
 /// A `sql` block that starts with a summary.
@@ -51,15 +52,12 @@ pub fn recipe(name: &str) -> Recipe {
 
 fn recipes_of(page: &Path) -> Vec<Recipe> {
     let content = std::fs::read_to_string(page).unwrap();
-    let mut parts = content.split("```");
     let mut name = None;
     let mut found = Vec::new();
-    while let Some((prose, block)) = parts.next().zip(parts.next()) {
+    for Block { prose, language, code: text } in markdown::blocks(&content) {
         let file = prose.rsplit_once(".sql`");
         name = file.and_then(|(before, _)| before.rsplit(['`', '/']).next()).or(name);
-        if let Some(text) = block.strip_prefix("sql\n")
-            && text.starts_with("-- summary:")
-        {
+        if language == "sql" && text.starts_with("-- summary:") {
             let Some(name) = name.take() else {
                 panic!("{} names no file for:\n{text}", page.display())
             };

@@ -4,18 +4,13 @@ use super::fixture::has_python_modules;
 use std::path::Path;
 use std::process::Command;
 use trued_testkit::git::{git, isolate, output_text};
+use trued_testkit::markdown;
 use trued_testkit::port::free_port;
 use trued_testkit::process::program;
 use trued_testkit::up::LocalFleet;
 
 const PAGE: &str = include_str!("../../../docs/how-to/build-on-trued.md");
 const ROUTER: &str = "127.0.0.1:7090";
-
-/// Returns the contents of the page's code blocks in a language.
-fn blocks(language: &str) -> Vec<&'static str> {
-    let all = PAGE.split("```").skip(1).step_by(2);
-    all.filter_map(|block| block.strip_prefix(language)?.strip_prefix('\n')).collect()
-}
 
 /// Runs commands that must all succeed, and returns their output.
 fn run(directory: &Path, api_url: &str, commands: &str) -> String {
@@ -41,7 +36,7 @@ fn tutorial_commits_merges_and_reads_back() {
     if Command::new("curl").arg("--version").output().is_err() {
         return trued_testkit::skip("curl is not installed");
     }
-    let shell_blocks = blocks("sh");
+    let shell_blocks = markdown::code(PAGE, "sh");
     let [_install, configure, start, session @ ..] = &shell_blocks[..] else {
         panic!("the tutorial's commands have changed");
     };
@@ -59,7 +54,8 @@ fn tutorial_commits_merges_and_reads_back() {
 
     // The page's output blocks are excerpts, with `…` for what varies.
     let mut rest = printed.as_str();
-    for excerpt in blocks("text").iter().flat_map(|block| block.split(['…', '\n'])) {
+    for excerpt in markdown::code(PAGE, "text").iter().flat_map(|block| block.split(['…', '\n']))
+    {
         let found = rest.split_once(excerpt.trim());
         rest = found.unwrap_or_else(|| panic!("{excerpt:?} is missing from {printed}")).1;
     }

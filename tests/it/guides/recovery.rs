@@ -8,6 +8,7 @@ use trued_db::testing::postgres_server;
 use trued_testkit::engine::{TestDatabase, psql};
 use trued_testkit::fleet::TestFleet;
 use trued_testkit::git::{git, git_client_ok};
+use trued_testkit::markdown;
 use trued_testkit::source::small;
 use trued_testkit::up::check_healthy;
 use trued_testkit::{require_full_run, secs, wait_until};
@@ -158,8 +159,8 @@ fn guides_back_up_a_fleet_and_recover_it_from_each_loss() {
     let key = root.join("new/recovery.key");
     let size = fs::copy(&key, root.join("new/copy.key")).unwrap();
     // The other blocks need Kubernetes.
-    for block in KEY.split("```").skip(1).step_by(2).filter(|block| !block.contains("kubectl")) {
-        drill.follow(&format!("```{block}```"));
+    for block in markdown::code(KEY, "sh").iter().filter(|block| !block.contains("kubectl")) {
+        drill.follow(&format!("```sh\n{block}```"));
     }
     assert!(key.metadata().unwrap().len() > size, "the key was not rotated");
 }

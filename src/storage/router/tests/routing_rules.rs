@@ -11,7 +11,7 @@ use trued_model::route_override::RouteOverride;
 #[tokio::test]
 async fn the_canary_recipe_moves_some_reads_and_a_failing_canary_fails_none() {
     let page = include_str!("../../../../docs/how-to/route-reads.md");
-    let recipe = page.split("```text\n").nth(1).unwrap().split("```").next().unwrap();
+    let recipe = trued_testkit::markdown::code(page, "text")[0];
     let fixture = patient_router(&[AgentBehaviour::Serve; 3]).await;
     let db = fixture.scratch.database();
     let fleet = fileservers::all(db).await.unwrap();
