@@ -19,7 +19,7 @@ use crate::{Database, Engine, Result};
 impl ScratchDatabase {
     /// Copies the template to a temporary file.
     pub async fn sqlite() -> Result<Self> {
-        // Cargo's directory is private to the user and the checkout, and `cargo clean` empties it.
+        // Cargo's directory is private to the user, and `cargo clean` empties it.
         let test = std::env::current_exe().expect("locate the test executable");
         let template = test.with_file_name(template_name(Engine::Sqlite));
         if !template.exists() {
