@@ -4,9 +4,9 @@ on:
   push:
     branches: [main]
   pull_request:
-  # These two run `script/test --full`.
+  # These two, the first every night, run `script/test --full`.
   schedule:
-    - cron: "17 3 * * 1"
+    - cron: "17 3 * * *"
   workflow_dispatch:
 
 permissions:
@@ -46,3 +46,6 @@ jobs:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
       - run: .ci/run ${FULL:+"$FULL"}
+        env:
+          # The cache action restores this directory, so .ci/run needs no cache of its own.
+          CARGO_TARGET_DIR: target
