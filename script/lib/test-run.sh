@@ -1,4 +1,4 @@
-# The temporary files, the database server and the skips of one run of `script/test`.
+# The temporary files, the database server and the reports of one run of `script/test`.
 # Source this file after test-needs.sh.
 # shellcheck shell=bash
 
@@ -88,6 +88,31 @@ CONF
     done
     tail -n 20 "$data/log" >&2
     die "a private PostgreSQL did not start"
+}
+
+# Prints the name of each test function that follows the comment `// Runs in CI.`
+tests_marked_for_ci() {
+    find src tests -name '*.rs' -exec awk '
+        /^ *\/\/ Runs in CI\.$/ { is_marked = 1 }
+        is_marked && match($0, /fn [a-z0-9_]+/) { print substr($0, RSTART + 3, RLENGTH - 3); is_marked = 0 }
+    ' {} +
+}
+
+# Runs tests with nextest if it is installed, and adds their times to $scratch/times.
+run_tests() {
+    command -v cargo-nextest >/dev/null || { cargo_test "$@" </dev/null; return; }
+    local report=target/nextest/default/junit.xml code=0
+    rm -f "$report"
+    NEXTEST_TEST_THREADS=$RUST_TEST_THREADS cargo nextest run "$@" </dev/null || code=$?
+    [ ! -e "$report" ] \
+        || sed -nE 's/.*<testcase name="([^"]*)".* time="([0-9]+).*/\2 \1/p' "$report" >>"$scratch/times"
+    return "$code"
+}
+
+report_slowest() {
+    [ -s "$scratch/times" ] || return 0
+    say "the slowest tests:"
+    sort -rn "$scratch/times" | awk 'NR <= 10 { printf "%5d s  %s\n", $1, $2 }' >&2
 }
 
 # Runs `cargo test`. Like nextest, it names the failed tests last, and fails if no test ran.

@@ -138,6 +138,7 @@ async fn unpublished_tables_are_unreadable() {
 }
 
 /// With validation bypassed on PostgreSQL, the role's privileges block every attack.
+// Runs in CI.
 #[tokio::test]
 #[ignore = "slow"]
 async fn postgres_role_blocks_attacks_without_validation() {

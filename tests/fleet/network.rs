@@ -66,7 +66,7 @@ pub fn rerun_in_namespace(test: &str) -> bool {
         ])
         .arg("sh")
         .arg(std::env::current_exe().expect("find test binary"))
-        .args(["--exact", test, "--nocapture"])
+        .args(["--include-ignored", "--exact", test, "--nocapture"])
         .env(IN_NAMESPACE_VAR, "1")
         .env("TMPDIR", temp_dir.path())
         .stdin(Stdio::piped())

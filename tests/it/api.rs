@@ -18,10 +18,8 @@ const CHECKS: &str = "not_a_server_error,status_code_conformance,content_type_co
 
 /// Runs Schemathesis on every route with valid and invalid input.
 #[test]
+#[ignore = "runs with --full"]
 fn responses_conform_to_openapi_schema() {
-    if !trued_testkit::require_full_run() {
-        return;
-    }
     if Command::new("schemathesis").arg("--version").output().is_err() {
         return trued_testkit::skip("schemathesis is not installed");
     }

@@ -11,7 +11,7 @@ use trued_testkit::process::trued;
 use trued_testkit::s3::S3Server;
 use trued_testkit::source::{heavy, small};
 use trued_testkit::up::{LocalFleet, assert_healthy};
-use trued_testkit::{require_full_run, secs, skip, wait_until};
+use trued_testkit::{secs, skip, wait_until};
 
 /// Returns the sorted files below `directory` whose names end with `suffix`.
 pub fn files(directory: &Path, suffix: &str) -> Vec<PathBuf> {
@@ -168,10 +168,8 @@ fn assert_refills(up: &LocalFleet, empty_store: impl FnOnce()) {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn an_emptied_s3_bucket_is_refilled() {
-    if !require_full_run() {
-        return;
-    }
     let Some(server) = S3Server::start() else { return skip("needs curl, and minio or weed") };
     let variables: BTreeMap<_, _> = server.environment.iter().cloned().collect();
     let user = ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"].map(|name| &*variables[name]);

@@ -30,10 +30,8 @@ fn a_destroyed_fleet_is_restored_from_a_directory() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn a_destroyed_fleet_is_restored_from_s3() {
-    if !trued_testkit::require_full_run() {
-        return;
-    }
     let has_lfs = git_succeeds(Path::new("."), &["lfs", "version"]);
     let Some(server) = has_lfs.then(S3Server::start).flatten() else {
         return skip("needs git-lfs, curl, and minio or weed");

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use trued_testkit::engine::TestDatabase;
 use trued_testkit::fleet::TestFleet;
 use trued_testkit::source::heavy;
-use trued_testkit::{require_full_run, secs, wait_until};
+use trued_testkit::{secs, wait_until};
 
 const MIB: u64 = 1 << 20;
 
@@ -141,10 +141,8 @@ impl BalanceStats {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn new_fileserver_is_filled_and_rebalancing_stops() {
-    if !require_full_run() {
-        return;
-    }
     let directory = tempfile::tempdir().expect("create directory");
     let size = size();
     let engine = TestDatabase::sqlite(directory.path());

@@ -265,10 +265,8 @@ fn wait_while_killing(
 
 // `under_load`, `removal` and `takeover` cover its parts in every run.
 #[test]
+#[ignore = "runs with --full"]
 fn no_push_is_lost_during_moves_removals_and_crashes() {
-    if !trued_testkit::require_full_run() {
-        return;
-    }
     let directory = tempfile::tempdir().expect("create directory");
     let engine = TestDatabase::sqlite(directory.path());
     let settings = SETTINGS.replace("*/30", "*/2")

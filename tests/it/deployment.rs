@@ -4,7 +4,7 @@ use std::io::{Read as _, Seek as _};
 use std::process::{Command, Stdio};
 use std::sync::{Mutex, PoisonError};
 use trued_testkit::process::program;
-use trued_testkit::{require_full_run, skip};
+use trued_testkit::skip;
 
 /// The exit code of a script that lacks a tool or a privilege. Its last line is the reason.
 const SKIPPED: i32 = 77;
@@ -13,9 +13,6 @@ const SKIPPED: i32 = 77;
 static TURN: Mutex<()> = Mutex::new(());
 
 fn run_script(name: &str) {
-    if !require_full_run() {
-        return;
-    }
     let _turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
     // A pipe would stay open for as long as any server that the script leaves behind.
     let mut log = tempfile::tempfile().expect("create the log");
@@ -39,36 +36,43 @@ fn run_script(name: &str) {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn package_installs_upgrades_and_purges() {
     run_script("package");
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn units_run_a_fleet_under_systemd() {
     run_script("units");
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn containers_run_a_fleet() {
     run_script("container");
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn chart_deploys_a_fleet() {
     run_script("chart");
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn patroni_failover_loses_no_push() {
     run_script("patroni");
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn rolling_upgrade_fails_no_operation() {
     run_script("upgrade");
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn workflows_are_valid() {
     run_script("workflows");
 }

@@ -95,8 +95,9 @@ fn policy_and_metadata_survive_in_a_backup_directory() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn policy_and_metadata_survive_in_s3() {
-    if !trued_testkit::require_full_run() || !lfs::require_git_lfs() {
+    if !lfs::require_git_lfs() {
         return;
     }
     let Some(server) = S3Server::start() else { return skip("needs curl, and minio or weed") };

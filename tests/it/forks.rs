@@ -18,7 +18,7 @@ use std::path::Path;
 use trued_testkit::git::{git, git_client_ok, git_succeeds};
 use trued_testkit::process::{expect_success, trued};
 use trued_testkit::source::references;
-use trued_testkit::{is_long, require_full_run, secs, wait_until};
+use trued_testkit::{is_long, secs, wait_until};
 
 const FORKS: usize = 10;
 const MANY_FORKS: usize = 200;
@@ -79,10 +79,8 @@ fn large_family_uses_the_whole_fleet_and_still_shares() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn many_forks_of_a_long_history_use_one_base_per_fileserver() {
-    if !require_full_run() {
-        return;
-    }
     let mut family = Family::start(|path| {
         if has_own_history() {
             history::copy_checkout(path);

@@ -24,7 +24,7 @@ use trued_testkit::fleet::TestFleet;
 use trued_testkit::git::git_succeeds;
 use trued_testkit::process::{Process, trued};
 use trued_testkit::source::{heavy, references, small, try_references};
-use trued_testkit::{require_full_run, secs, wait_until, wait_until_with_diagnostics};
+use trued_testkit::{secs, wait_until, wait_until_with_diagnostics};
 
 /// Goals are evaluated only on request and by their triggers. Leases expire soon after a cut.
 const SETTINGS: &str = r#"
@@ -60,10 +60,8 @@ const WORKLOADS: [(&str, Workload); 7] = [
 ];
 
 #[test]
+#[ignore = "runs with --full"]
 fn power_cuts_lose_nothing_acknowledged() {
-    if !require_full_run() {
-        return;
-    }
     let test = "power_loss::power_cuts_lose_nothing_acknowledged";
     let Some(directory) = disks::enter_namespaces(test) else { return };
     let mut site = Site::start(&directory);

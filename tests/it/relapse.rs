@@ -16,10 +16,8 @@ const SETTINGS: &str = "[goals]\nschedule = \"*/2 * * * * *\"\n[heartbeat]\ninte
 
 // The controller's tests cover the escalation, and `busy` the write lock, in every run.
 #[test]
+#[ignore = "runs with --full"]
 fn recurring_corruption_escalates_to_write_lock_then_stuck() {
-    if !trued_testkit::require_full_run() {
-        return;
-    }
     let directory = tempfile::tempdir().expect("create directory");
     let engine = TestDatabase::sqlite(directory.path());
     let mut fleet = TestFleet::start(directory.path(), &engine.url, 2, SETTINGS);

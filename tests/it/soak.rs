@@ -132,10 +132,8 @@ fn create_fleet(url: &str, repositories: u64) {
 
 // A short run checks only that the measurements work.
 #[test]
+#[ignore = "runs with --full"]
 fn memory_stays_flat_and_evaluations_are_on_time() {
-    if !trued_testkit::require_full_run() {
-        return;
-    }
     let duration = secs(env_number("TRUED_TEST_SOAK").unwrap_or(30));
     let repositories = env_number("TRUED_TEST_REPOSITORIES").unwrap_or(2_000);
     let is_long = duration >= LONG_RUN;

@@ -4,8 +4,8 @@ use std::process::Command;
 use trued_db::scratch::with_database_name;
 
 /// Turns each `async fn NAME(scratch)` into the tests `NAME::on_sqlite` and `NAME::on_postgres`,
-/// which pass it a `ScratchDatabase`. The second runs only with `script/test --all`, and so does
-/// the first if the function is marked `#[ignore]`.
+/// which pass it a `ScratchDatabase`. The second is always marked `#[ignore]`, and the first if the
+/// function is.
 #[macro_export]
 macro_rules! on_each_engine {
     ($($(#[$marker:meta])? async fn $name:ident($scratch:ident) $body:block)+) => { $(
@@ -21,7 +21,7 @@ macro_rules! on_each_engine {
             }
 
             #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-            #[ignore = "the first tier uses SQLite"]
+            #[ignore = "runs with --full"]
             async fn on_postgres() {
                 if let Some(scratch) = ::trued_db::testing::postgres().await {
                     run_test(scratch).await;

@@ -55,15 +55,6 @@ pub fn is_full_run() -> bool {
     std::env::var_os("TRUED_TEST_FULL").is_some()
 }
 
-/// Returns whether a test that belongs only to `script/test --full` may run, and otherwise reports
-/// it as skipped.
-pub fn require_full_run() -> bool {
-    if !is_full_run() {
-        skip("runs only with script/test --full");
-    }
-    is_full_run()
-}
-
 /// Whether the long, exhaustive test variants are enabled.
 pub fn is_long() -> bool {
     std::env::var_os("TRUED_TEST_LONG").is_some()

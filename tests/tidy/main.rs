@@ -222,19 +222,20 @@ fn every_area_of_operations_is_dispatched() {
 }
 
 #[test]
-fn guarantees_name_tests_that_run() {
-    let sources = list(&["src", "tests", "benches"], ".rs");
-    let is_opt_in = |row: &str| row.contains("require_full_run") || row.contains("runs only with");
+fn guarantees_name_tests_that_run_in_ci() {
+    let sources = list(&["src", "tests"], ".rs");
     let runs = |name: &str| {
         sources.iter().any(|file| {
             file.text.match_indices(&format!("fn {name}(")).any(|(at, signature)| {
                 let attributes = file.text[..at].rsplit("\n\n").next().unwrap();
-                // `on_each_engine!` turns functions with an untyped parameter into tests.
+                // `on_each_engine!` turns functions with an untyped parameter into tests. Above
+                // `db`, it marks the one for PostgreSQL `#[ignore]`.
                 let parameter = file.text[at + signature.len()..].split(')').next().unwrap();
-                let is_test =
-                    attributes.contains("#[test]") || attributes.contains("#[tokio::test");
-                (is_test || matches!(parameter, "db" | "scratch"))
-                    && !file.text[at..].lines().take(4).any(is_opt_in)
+                let is_test = attributes.contains("#[test]")
+                    || attributes.contains("#[tokio::test")
+                    || matches!(parameter, "db" | "scratch");
+                let is_ignored = attributes.contains("#[ignore") || parameter == "scratch";
+                is_test && (!is_ignored || attributes.contains("// Runs in CI.\n"))
             })
         })
     };

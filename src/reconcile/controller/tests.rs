@@ -273,6 +273,7 @@ on_each_engine! {
         stop.cancel();
     }
 
+    // Runs in CI.
     async fn two_controllers_evaluate_due_goal_once(scratch) {
         let mut fixture = setup(scratch, 1).await;
         fixture
@@ -370,6 +371,7 @@ on_each_engine! {
         stop.cancel();
     }
 
+    // Runs in CI.
     async fn replica_restored_from_snapshot_is_flagged(scratch) {
         let mut fixture = setup(scratch, 3).await;
         let id = fixture.repository("a/b", 3, 3).await;
@@ -430,6 +432,7 @@ on_each_engine! {
         stop.cancel();
     }
 
+    // Runs in CI.
     async fn failure_mid_stream_leaves_findings_unchanged(scratch) {
         let mut fixture = setup(scratch, 1).await;
         let rows = |last: &str| {
@@ -566,6 +569,7 @@ on_each_engine! {
         stop.cancel();
     }
 
+    // Runs in CI.
     async fn goal_with_emptied_population_is_unknown(scratch) {
         let mut fixture = setup(scratch, 1).await;
         fixture.write_goal(

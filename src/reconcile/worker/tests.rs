@@ -265,6 +265,7 @@ on_each_engine! {
         );
     }
 
+    // Runs in CI.
     async fn resolved_finding_makes_no_agent_calls(scratch) {
         let mut fleet = fleet(scratch, 3, 3).await;
         fleet.still_violated.store(false, Ordering::SeqCst);
@@ -396,6 +397,7 @@ on_each_engine! {
         assert_eq!(finding.tries, 0);
     }
 
+    // Runs in CI.
     async fn shutdown_requeues_attempt_with_same_number(scratch) {
         let mut fleet = fleet(scratch, 3, 3).await;
         fleet.set_checksum(3, Some(sum(9)));
@@ -448,6 +450,7 @@ on_each_engine! {
 
     // In another system, a 47-minute job was presumed dead after 6 minutes and ran three
     // times.
+    // Runs in CI.
     async fn long_step_renews_lease_and_reports_progress(scratch) {
         let mut fleet = fleet(scratch, 3, 3).await;
         fleet.disks.lock().unwrap().hanging.insert("fs-3".into());

@@ -3,7 +3,6 @@
 use trued_admin::error::ErrorKind;
 use trued_db::testing::exceptions::pause;
 use trued_model::simulation::{Fault, Regression};
-use trued_testkit::require_full_run;
 
 use super::{Fleet, edit};
 use Harm::{Blocks, DeletesMore, OverlooksRareFault, Stops, WeakensStrictRule};
@@ -89,9 +88,6 @@ const OF_DELETING_GOALS: &[Mutation] = &[
 ];
 
 async fn assert_refused(mutations: &[Mutation]) {
-    if !require_full_run() {
-        return;
-    }
     let fleet = Fleet::populated(100).await;
     fleet.install(&IN_FORCE).await;
     let mut survivors = Vec::new();

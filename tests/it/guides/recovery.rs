@@ -11,7 +11,7 @@ use trued_testkit::git::{git, git_client_ok};
 use trued_testkit::markdown;
 use trued_testkit::source::small;
 use trued_testkit::up::check_healthy;
-use trued_testkit::{require_full_run, secs, wait_until};
+use trued_testkit::{secs, wait_until};
 
 const BACKUP: &str = include_str!("../../../docs/how-to/back-up-and-restore.md");
 const KEY: &str = include_str!("../../../docs/how-to/manage-the-recovery-key.md");
@@ -117,10 +117,8 @@ impl Drill {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn guides_back_up_a_fleet_and_recover_it_from_each_loss() {
-    if !require_full_run() {
-        return;
-    }
     let Some(server) = postgres_server() else { return };
     let directory = tempfile::tempdir().unwrap();
     let root = directory.path();

@@ -2,9 +2,9 @@
 
 use super::{TUTORIAL, assert_succeeds, commands, shell};
 use trued_testkit::process::Process;
+use trued_testkit::secs;
 use trued_testkit::source::small;
 use trued_testkit::up::agent_pid;
-use trued_testkit::{require_full_run, secs};
 
 /// Replaces the tutorial's placement with the real one, which `trued repo import` has chosen.
 fn with_holders(text: &str, holders: &[String]) -> String {
@@ -14,10 +14,8 @@ fn with_holders(text: &str, holders: &[String]) -> String {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn tutorial_damages_a_fleet_that_heals() {
-    if !require_full_run() {
-        return;
-    }
     let directory = tempfile::tempdir().unwrap();
     let checkout = small(directory.path(), "trued", 2);
     let data = directory.path().join("data");

@@ -32,7 +32,7 @@ pub fn enter_namespaces(test: &str) -> Option<PathBuf> {
     }
     let output = in_namespaces()
         .arg(std::env::current_exe().expect("find the test binary"))
-        .args(["--exact", test, "--nocapture"])
+        .args(["--include-ignored", "--exact", test, "--nocapture"])
         .env(DIRECTORY_VARIABLE, directory.path())
         .output()
         .expect("run the test");

@@ -54,6 +54,7 @@ fn routes() -> Vec<Route> {
     crate::dispatch::endpoints().iter().map(|endpoint| endpoint.route).collect()
 }
 
+// Runs in CI.
 #[tokio::test]
 #[ignore = "slow"]
 async fn enforces_required_role_on_every_route() {

@@ -87,6 +87,7 @@ async fn expire(fixture: &ApiFixture) {
     testing::query(&fixture.api.admin.db, sql).execute().await.unwrap();
 }
 
+// Runs in CI.
 #[tokio::test]
 #[ignore = "slow"]
 async fn every_kind_is_validated_shown_audited_and_ended() {

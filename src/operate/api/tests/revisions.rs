@@ -119,6 +119,7 @@ async fn repeated_or_concurrent_request_applies_once() {
     }
 }
 
+// Runs in CI.
 #[tokio::test]
 #[ignore = "slow"]
 async fn destructive_change_needs_an_admin_and_the_number_of_subjects() {

@@ -162,6 +162,7 @@ on_each_engine! {
         assert!(copied.iter().all(|server| server.keys.is_empty()), "components are private");
     }
 
+    // Runs in CI.
     async fn placement_rule_moves_replicas_only_in_the_copy(scratch) {
         let fleet = fleet_in(scratch, 4, 6).await;
         let report = fleet.plan(&[rule("not-on-1", ON_FS_1)]).await;

@@ -67,6 +67,7 @@ async fn wait_for_deferrals(fixture: &ControllerFixture, count: i64) {
 }
 
 on_each_engine! {
+    // Runs in CI.
     async fn no_program_runs_before_the_number_is_confirmed(scratch) {
         let mut fixture = setup(scratch, 3).await;
         let stop = fixture.run(fast_settings()).await;

@@ -266,6 +266,7 @@ on_each_engine! {
         drop(working);
     }
 
+    // Runs in CI.
     async fn limit_override_applies_until_unset(scratch) {
         let mut fixture = setup(scratch, 4).await;
         fixture.write_goal("copies-suffice", MISSING_REPLICAS_GOAL);
@@ -339,6 +340,7 @@ on_each_engine! {
 
     // Jobs left in progress by a restart blocked their repositories, and the backlog did not
     // drain for a week.
+    // Runs in CI.
     #[ignore = "slow"]
     async fn backlog_drains_after_worker_is_killed(scratch) {
         let mut fixture = setup(scratch, 30).await;
@@ -414,6 +416,7 @@ on_each_engine! {
     }
 
     // In another system, 50,000 retries due in the same second stalled the queue.
+    // Runs in CI.
     #[ignore = "slow"]
     async fn burst_of_due_findings_completes_with_fast_claims(scratch) {
         let mut fixture = setup(scratch, 30).await;

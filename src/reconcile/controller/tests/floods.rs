@@ -134,6 +134,7 @@ async fn wait_for_heartbeats(fixture: &ControllerFixture) {
 }
 
 on_each_engine! {
+    // Runs in CI.
     async fn goal_matching_everything_is_held_until_approved(scratch) {
         let mut fixture = setup(scratch, 4).await;
         for number in 0..110 {
@@ -176,6 +177,7 @@ on_each_engine! {
         stop.cancel();
     }
 
+    // Runs in CI.
     #[ignore = "slow"]
     async fn hung_goal_does_not_affect_others(scratch) {
         let mut fixture = setup(scratch, 1).await;
@@ -240,6 +242,7 @@ on_each_engine! {
         stop.cancel();
     }
 
+    // Runs in CI.
     #[ignore = "slow"]
     async fn evaluations_of_one_goal_never_overlap(scratch) {
         let mut fixture = setup(scratch, 1).await;
@@ -279,6 +282,7 @@ on_each_engine! {
         stop.cancel();
     }
 
+    // Runs in CI.
     async fn repair_at_limit_does_not_block_its_priority_class(scratch) {
         let mut fixture = setup(scratch, 4).await;
         fixture.repository("a/b", 3, 2).await;
@@ -616,6 +620,7 @@ on_each_engine! {
 
     // A fileserver that fails, returns and fails again leaves the same history as two conflicting
     // goals.
+    // Runs in CI.
     async fn replica_lost_twice_is_rebuilt_twice(scratch) {
         let mut fixture = setup(scratch, 4).await;
         fixture.repository("a/b", 3, 2).await;
@@ -631,6 +636,7 @@ on_each_engine! {
         stop.cancel();
     }
 
+    // Runs in CI.
     async fn oscillating_goals_stop_with_extra_replica(scratch) {
         let mut fixture = setup(scratch, 4).await;
         fixture.repository("a/b", 3, 4).await;

@@ -25,6 +25,7 @@ const PAUSED: &str =
     "SELECT count(*) FROM findings WHERE state = 'held' AND deferral->>'why' = 'paused'";
 
 on_each_engine! {
+    // Runs in CI.
     async fn findings_wait_for_the_window_and_start_when_it_changes(scratch) {
         let mut fixture = setup(scratch, 3).await;
         let now = fixture.db().now().await.unwrap();

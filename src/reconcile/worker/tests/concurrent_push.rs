@@ -51,6 +51,7 @@ on_each_engine! {
         tokio::join!(pushing, checking);
     }
 
+    // Runs in CI.
     async fn in_doubt_push_makes_steps_wait_without_failing(scratch) {
         let steps = [
             (Step::Verify, None, 1),

@@ -114,6 +114,7 @@ on_each_engine! {
         lfs.assert_intact("hopeless").await;
     }
 
+    // Runs in CI.
     async fn an_unreachable_store_is_never_a_loss(scratch) {
         let mut lfs = Fixture::start(scratch).await;
         lfs.add("a").await;
@@ -131,6 +132,7 @@ on_each_engine! {
         lfs.assert_intact("a").await;
     }
 
+    // Runs in CI.
     async fn objects_and_purges_outlast_the_database(scratch) {
         let mut lfs = Fixture::start(scratch).await;
         for content in ["secret", "only live", "only backed up"] {

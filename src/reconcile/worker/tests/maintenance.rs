@@ -44,6 +44,7 @@ on_each_engine! {
         assert_eq!(fleet.disks.lock().unwrap().background_calls, 0);
     }
 
+    // Runs in CI.
     async fn corrupt_replica_stays_out_of_sync_until_rebuilt(scratch) {
         let mut fleet = fleet(scratch, 3, 3).await;
         fleet.set_checksum(2, None);

@@ -62,6 +62,7 @@ on_each_engine! {
         assert_eq!(calls, ["fs-1 checksum", "fs-2 checksum", "fs-3 checksum", "fs-4 checksum"]);
     }
 
+    // Runs in CI.
     async fn replica_is_kept_if_another_is_corrupt(scratch) {
         for corrupt in [None, Some(sum(9))] {
             let mut fleet = over_replicated(same_engine_as(&scratch).await).await;
@@ -107,6 +108,7 @@ on_each_engine! {
         );
     }
 
+    // Runs in CI.
     async fn open_push_blocks_removal(scratch) {
         let mut fleet = over_replicated(scratch).await;
         fleet.open_expired_push().await;
@@ -117,6 +119,7 @@ on_each_engine! {
         assert_eq!(fleet.replica(4).await.unwrap().state, ReplicaState::Live);
     }
 
+    // Runs in CI.
     async fn push_before_intent_repeats_checks(scratch) {
         let mut fleet = over_replicated(scratch).await;
         fleet.freeze("fs-4 checksum", false);
@@ -165,6 +168,7 @@ on_each_engine! {
         }
     }
 
+    // Runs in CI.
     async fn removal_recovers_from_agent_crash(scratch) {
         for (point, acted) in [("before the rename", false), ("after the rename", true)] {
             let mut fleet = over_replicated(same_engine_as(&scratch).await).await;
@@ -238,6 +242,7 @@ on_each_engine! {
         assert_eq!(fleet.on_disk(4), Some(Some(sum(1))), "the agent should reject the old epoch");
     }
 
+    // Runs in CI.
     async fn removals_of_one_repository_are_serialized(scratch) {
         let mut fleet = fleet(scratch, 5, 5).await;
         fleet.enqueue(Step::Remove, None, 4).await;
@@ -262,6 +267,7 @@ on_each_engine! {
         assert_eq!(fleet.count_on_disk(sum(1)), 3);
     }
 
+    // Runs in CI.
     #[ignore = "slow"]
     async fn random_removals_preserve_replication_factor(scratch) {
         let seeds = if scratch.url().starts_with("sqlite:") { 8 } else { 3 };
@@ -372,6 +378,7 @@ on_each_engine! {
     }
 
     // Another system produced a wave of errors for repositories deleted while a node was down.
+    // Runs in CI.
     async fn attempt_on_removed_repository_is_stale_without_calls(scratch) {
         let mut fleet = fleet(scratch, 4, 3).await;
         fleet.set_checksum(3, Some(sum(9)));
@@ -476,6 +483,7 @@ on_each_engine! {
         assert_eq!(outcome, "succeeded", "a former name should be accepted");
     }
 
+    // Runs in CI.
     async fn replica_of_unknown_repository_is_not_purged(scratch) {
         let mut fleet = fleet(scratch, 3, 3).await;
         fleet.query_i64("DELETE FROM replicas RETURNING repository_id").await;
@@ -485,6 +493,7 @@ on_each_engine! {
         assert_eq!(fleet.on_disk(1), Some(Some(sum(1))));
     }
 
+    // Runs in CI.
     async fn quarantined_replica_is_purged_only_if_healthy_one_remains(scratch) {
         let mut fleet = over_replicated(scratch).await;
         fleet.enqueue(Step::Remove, None, 4).await;

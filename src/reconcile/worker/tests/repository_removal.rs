@@ -14,6 +14,7 @@ async fn count_removed(fleet: &WorkerTestFleet) -> i64 {
 }
 
 on_each_engine! {
+    // Runs in CI.
     async fn removal_is_audited_and_reversible(scratch) {
         let mut fleet = fleet(scratch, 3, 3).await;
         enqueue_removal(&fleet).await;
@@ -63,6 +64,7 @@ on_each_engine! {
         stop.cancel();
     }
 
+    // Runs in CI.
     async fn push_after_the_recheck_prevents_removal(scratch) {
         let fleet = fleet(scratch, 3, 3).await;
         let db = fleet.db();

@@ -76,6 +76,7 @@ async fn enqueue_purge(fleet: &WorkerTestFleet) {
 }
 
 on_each_engine! {
+    // Runs in CI.
     async fn nothing_is_copied_to_a_forbidden_fileserver(scratch) {
         let mut fleet = fleet(scratch, 3, 2).await;
         fleet.enqueue(Step::Replicate, Some(1), 3).await;
@@ -124,6 +125,7 @@ on_each_engine! {
         assert_eq!(fleet.disks.lock().unwrap().replicas.len(), 3);
     }
 
+    // Runs in CI.
     async fn failing_rule_permits_a_copy_that_it_last_allowed(scratch) {
         let mut fleet = fleet(scratch, 3, 2).await;
         fleet.enqueue(Step::Replicate, Some(1), 3).await;
@@ -131,6 +133,7 @@ on_each_engine! {
         assert!(fleet.replica(3).await.is_some(), "{message}");
     }
 
+    // Runs in CI.
     async fn forbidden_replica_stays_until_allowed_ones_suffice(scratch) {
         let mut fleet = fleet(scratch, 4, 4).await;
         fleet.enqueue(Step::Remove, None, 4).await;

@@ -522,6 +522,7 @@ async fn http1_disconnect_cancels_operation() {
     assert!(tasks.finish(Duration::from_secs(5)).await);
 }
 
+// Runs in CI.
 #[tokio::test]
 #[ignore = "slow"]
 async fn stalled_reader_terminates_git() {

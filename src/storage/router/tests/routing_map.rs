@@ -167,6 +167,7 @@ async fn lease(fleet: &TestFleet, name: &str) {
 
 on_each_engine! {
     // The coordinator does not use the map, like a router on which the map is disabled.
+    // Runs in CI.
     #[ignore = "needs Redis"]
     async fn reads_see_acknowledged_pushes_whatever_redis_contains(scratch) {
         let Some(redis) = Redis::start() else { return };
@@ -293,6 +294,7 @@ async fn acknowledgements_wait_for_a_replica_that_left_earlier() {
     join_all([true, false].map(|is_advertisement| Box::pin(scenario(is_advertisement)))).await;
 }
 
+// Runs in CI.
 #[tokio::test]
 #[ignore = "needs Redis"]
 async fn forged_and_swapped_entries_are_ignored() {

@@ -352,6 +352,7 @@ async fn change_components_and_tokens(checker: &mut AuditChecker) {
     checker.change("POST", "/webhooks/unsubscribe", "", payload).await;
 }
 
+// Runs in CI.
 #[tokio::test]
 #[ignore = "slow"]
 async fn every_mutating_route_is_audited() {

@@ -61,6 +61,7 @@ const ROUTES: &str = "\
     GET /v1/repositories/{id}/pushes/{ingest}/git/info/refs read
     POST /v1/repositories/{id}/pushes/{ingest}/git/git-upload-pack read";
 
+// Runs in CI.
 #[tokio::test]
 #[ignore = "slow"]
 async fn every_route_requires_its_action() {

@@ -15,6 +15,7 @@ async fn outlast_timeouts(fleet: &TestFleet) {
     .await;
 }
 
+// Runs in CI.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn slow_quorum_delays_a_push_and_those_behind_it() {

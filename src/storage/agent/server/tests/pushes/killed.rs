@@ -268,6 +268,7 @@ fn last_response(trace: &[&str]) -> usize {
     trace.iter().rposition(is_response).expect("the trace should contain a response")
 }
 
+// Runs in CI.
 #[tokio::test]
 #[ignore = "needs strace"]
 async fn import_is_synced_before_rename_and_response() {
@@ -371,6 +372,7 @@ async fn restart_traced(fixture: &mut PushFixture) -> (ChildAgent, PathBuf) {
     (traced_agent(fixture, &trace).await, trace)
 }
 
+// Runs in CI.
 #[tokio::test]
 #[ignore = "needs strace"]
 async fn commit_is_synced_before_response() {
