@@ -2,6 +2,7 @@
 
 use trued_db::testing::postgres_server;
 use trued_testkit::engine::TestDatabase;
+use trued_testkit::goals::run_confirmed;
 use trued_testkit::process::trued;
 use trued_testkit::up::LocalFleet;
 use trued_testkit::{secs, wait_until};
@@ -86,10 +87,33 @@ fn goal_check_uses_current_engines_files() {
     }
 }
 
-/// Findings are counted regardless of severity. Also covers pause, set, plan and history.
 #[test]
-fn low_severity_goal_can_be_run_paused_and_overridden() {
+fn goals_are_queried_and_changed_on_a_running_fleet() {
     let up = LocalFleet::quiet(&[]);
+    sql_prints_rows_safely_and_reports_truncation(&up);
+    invalid_goal_override_is_refused(&up);
+    low_severity_goal_can_be_run_paused_and_overridden(&up);
+}
+
+fn invalid_goal_override_is_refused(up: &LocalFleet) {
+    let set = |goal: &str, param: &str| {
+        up.run(&["policy", "set", &format!("goals.{goal}.param.{param}")])
+    };
+    for (goal, param, expected) in [
+        ("replicas-suffice", "nonesuch=1", "resync_timeout"),
+        ("replicas-suffice", "resync_timeout=soon", "\"soon\" does not match the type"),
+        ("replicas-sufice", "resync_timeout=7m", "replicas-suffice"),
+    ] {
+        let output = set(goal, param);
+        let printed = String::from_utf8_lossy(&output.stderr);
+        assert!(!output.status.success() && printed.contains(expected), "{printed}");
+    }
+    let valid = ["policy", "set", "goals.replicas-suffice.param.resync_timeout=7m"];
+    run_confirmed(&valid, |line| up.run(line));
+}
+
+/// Findings are counted regardless of severity. Also covers pause, set, plan and history.
+fn low_severity_goal_can_be_run_paused_and_overridden(up: &LocalFleet) {
     let file = up.data().join("goals/probe.sql");
     std::fs::write(&file, LOW_SEVERITY_GOAL).expect("written");
     wait_until("the goal has two findings", secs(45), || {
@@ -189,9 +213,7 @@ fn goal_test_prints_diff_for_failing_case() {
     assert!(printed.ends_with(&format!(" failed: see {}\n", fixture.display())), "{printed}");
 }
 
-#[test]
-fn sql_prints_rows_safely_and_reports_truncation() {
-    let up = LocalFleet::quiet(&[]);
+fn sql_prints_rows_safely_and_reports_truncation(up: &LocalFleet) {
     let query = "-- param: size = 1KiB
         SELECT :size AS a, NULL AS a, char(27) || ',' || name AS b
           FROM fileservers

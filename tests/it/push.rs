@@ -56,90 +56,91 @@ pub fn identical_refs(replicas: &[ReplicaInfo], at_least: usize) -> Result<Strin
 }
 
 #[test]
-fn pushes_reach_every_replica() {
+fn healthy_fleet_serves_pushes() {
     on_engines("router_pushes", |up| {
-        let source = small(&up.sources(), "thing", 5);
-        up.run_ok(&["repo", "import", source.to_str().expect("text")]);
-        let dir = up.directory.path().join("clients");
-        std::fs::create_dir(&dir).expect("create directory");
-        let url = clone_url(up, "thing");
-        let work_dir = clone_with_commit(&dir, &url, "one");
-
-        let text = git_client_ok(&work_dir, &["push", "origin", "one"]);
-        assert!(text.contains("one -> one"), "{text}");
-        assert!(wait_for_identical_refs(|| up.replicas("thing"), 3).contains("refs/heads/one"));
-        let many: Vec<String> = (0..1_000).map(|n| format!("HEAD:refs/heads/many/{n}")).collect();
-        let fetch = ["fetch", "-q", "."].into_iter().chain(many.iter().map(String::as_str));
-        git(&work_dir, &fetch.collect::<Vec<_>>());
-        let many = retry_transient(|| {
-            git_client(&work_dir, &["push", "-q", "origin", "refs/heads/many/*:refs/heads/many/*"])
-        });
-        assert!(many.status.success(), "{}", output_text(&many));
-        assert_eq!(
-            wait_for_identical_refs(|| up.replicas("thing"), 3).matches("refs/heads/many/").count(),
-            1_000
-        );
-        let long = up.sources().join("long");
-        std::fs::create_dir(&long).expect("create directory");
-        git(&long, &["init", "-q", "--object-format=sha256", "-b", "main"]);
-        git(&long, &["commit", "-q", "--allow-empty", "-m", "one"]);
-        up.run_ok(&["repo", "import", long.to_str().expect("text")]);
-        let two = clone_with_commit(&dir, &clone_url(up, "long"), "two");
-        git_client_ok(&two, &["push", "-q", "origin", "two"]);
-        let tip = git(&two, &["rev-parse", "two"]);
-        assert_eq!(tip.len(), 64, "expected a SHA-256 object ID");
-        assert!(
-            wait_for_identical_refs(|| up.replicas("long"), 3)
-                .contains(&format!("{tip} refs/heads/two"))
-        );
-
-        let mirror = dir.join("again");
-        git_client_ok(&dir, &["clone", "-q", "--mirror", &url, "again"]);
-        // A clone stores a symbolic ref's value but not its target name.
-        let plain = |all: &str| -> Vec<String> {
-            all.lines().map(|line| line.split(' ').take(2).collect::<Vec<_>>().join(" ")).collect()
-        };
-        let cloned = plain(&references(&mirror));
-        let stored = plain(&wait_for_identical_refs(|| up.replicas("thing"), 3));
-        assert!(
-            up.metrics().contains("trued_pushes_total{outcome=\"committed\"}"),
-            "pushes should appear in metrics"
-        );
-        assert!(
-            cloned == stored,
-            "the clone's refs differ: expected {}, got {}",
-            stored.len(),
-            cloned.len()
-        );
+        pushes_reach_every_replica(up);
+        head_follows_the_first_branch_unless_an_operator_chose_one(up);
+        git_follows_a_rename_for_pushes_and_fetches(up);
     });
 }
 
-#[test]
-fn head_follows_the_first_branch_unless_an_operator_chose_one() {
-    on_engines("default_branch", |up| {
-        let source = small(&up.sources(), "source", 1);
-        for chosen in [None, Some("main"), Some("release")] {
-            let name = chosen.unwrap_or("automatic");
-            up.run_ok(&["repo", "create", name]);
-            if let Some(branch) = chosen {
-                up.run_ok(&["repo", "set", name, "--head", branch]);
-            }
-            let expected = format!("HEAD refs/heads/{}\n", chosen.unwrap_or("master"));
-            for refspec in ["main:master", "main:main"] {
-                git_client_ok(&source, &["push", &clone_url(up, name), refspec]);
-                let refs = wait_for_identical_refs(|| up.replicas(name), 3);
-                assert!(refs.starts_with(&expected), "{name} after {refspec}: {refs}");
-            }
-        }
+fn pushes_reach_every_replica(up: &LocalFleet) {
+    let source = small(&up.sources(), "thing", 5);
+    up.run_ok(&["repo", "import", source.to_str().expect("text")]);
+    let dir = up.directory.path().join("clients");
+    std::fs::create_dir(&dir).expect("create directory");
+    let url = clone_url(up, "thing");
+    let work_dir = clone_with_commit(&dir, &url, "one");
+
+    let text = git_client_ok(&work_dir, &["push", "origin", "one"]);
+    assert!(text.contains("one -> one"), "{text}");
+    assert!(wait_for_identical_refs(|| up.replicas("thing"), 3).contains("refs/heads/one"));
+    let many: Vec<String> = (0..1_000).map(|n| format!("HEAD:refs/heads/many/{n}")).collect();
+    let fetch = ["fetch", "-q", "."].into_iter().chain(many.iter().map(String::as_str));
+    git(&work_dir, &fetch.collect::<Vec<_>>());
+    let many = retry_transient(|| {
+        git_client(&work_dir, &["push", "-q", "origin", "refs/heads/many/*:refs/heads/many/*"])
     });
+    assert!(many.status.success(), "{}", output_text(&many));
+    assert_eq!(
+        wait_for_identical_refs(|| up.replicas("thing"), 3).matches("refs/heads/many/").count(),
+        1_000
+    );
+    let long = up.sources().join("long");
+    std::fs::create_dir(&long).expect("create directory");
+    git(&long, &["init", "-q", "--object-format=sha256", "-b", "main"]);
+    git(&long, &["commit", "-q", "--allow-empty", "-m", "one"]);
+    up.run_ok(&["repo", "import", long.to_str().expect("text")]);
+    let two = clone_with_commit(&dir, &clone_url(up, "long"), "two");
+    git_client_ok(&two, &["push", "-q", "origin", "two"]);
+    let tip = git(&two, &["rev-parse", "two"]);
+    assert_eq!(tip.len(), 64, "expected a SHA-256 object ID");
+    assert!(
+        wait_for_identical_refs(|| up.replicas("long"), 3)
+            .contains(&format!("{tip} refs/heads/two"))
+    );
+
+    let mirror = dir.join("again");
+    git_client_ok(&dir, &["clone", "-q", "--mirror", &url, "again"]);
+    // A clone stores a symbolic ref's value but not its target name.
+    let plain = |all: &str| -> Vec<String> {
+        all.lines().map(|line| line.split(' ').take(2).collect::<Vec<_>>().join(" ")).collect()
+    };
+    let cloned = plain(&references(&mirror));
+    let stored = plain(&wait_for_identical_refs(|| up.replicas("thing"), 3));
+    assert!(
+        up.metrics().contains("trued_pushes_total{outcome=\"committed\"}"),
+        "pushes should appear in metrics"
+    );
+    assert!(
+        cloned == stored,
+        "the clone's refs differ: expected {}, got {}",
+        stored.len(),
+        cloned.len()
+    );
 }
 
-#[test]
-fn git_follows_a_rename_for_pushes_and_fetches() {
-    let up = LocalFleet::quiet(&["--fileservers", "3"]);
+fn head_follows_the_first_branch_unless_an_operator_chose_one(up: &LocalFleet) {
     let source = small(&up.sources(), "source", 1);
+    for chosen in [None, Some("main"), Some("release")] {
+        let name = chosen.unwrap_or("automatic");
+        up.run_ok(&["repo", "create", name]);
+        if let Some(branch) = chosen {
+            up.run_ok(&["repo", "set", name, "--head", branch]);
+        }
+        let expected = format!("HEAD refs/heads/{}\n", chosen.unwrap_or("master"));
+        for refspec in ["main:master", "main:main"] {
+            git_client_ok(&source, &["push", &clone_url(up, name), refspec]);
+            let refs = wait_for_identical_refs(|| up.replicas(name), 3);
+            assert!(refs.starts_with(&expected), "{name} after {refspec}: {refs}");
+        }
+    }
+}
+
+fn git_follows_a_rename_for_pushes_and_fetches(up: &LocalFleet) {
+    let source = small(&up.sources(), "renamed", 1);
     up.run_ok(&["repo", "create", "team/old"]);
-    let url = clone_url(&up, "team/old");
+    let url = clone_url(up, "team/old");
     up.run_ok(&["repo", "rename", "team/old", "other/group/new"]);
     for verb in ["push", "fetch"] {
         let output = git_client_ok(&source, &[verb, &url, "main"]);

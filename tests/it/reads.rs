@@ -15,10 +15,10 @@ use trued_testkit::{secs, wait_until};
 
 const V2: &str = "Git-Protocol: version=2\r\n";
 
-/// Imports a repository named `thing` and returns its URL.
+/// Imports a repository under the name of its directory, and returns its URL.
 fn import(up: &LocalFleet, source: &Path) -> String {
     up.run_ok(&["repo", "import", source.to_str().unwrap()]);
-    clone_url(up, "thing")
+    clone_url(up, source.file_name().unwrap().to_str().unwrap())
 }
 
 /// Encodes `|`-separated lines as pkt-lines. `0000` and `0001` are sent literally.
@@ -51,10 +51,17 @@ fn response(mut stream: TcpStream) -> String {
 }
 
 #[test]
-fn bad_requests_get_gits_reason_and_do_not_affect_the_fleet() {
+fn healthy_fleet_serves_unusual_reads() {
     let up = LocalFleet::quiet(&[]);
+    // This comes first, because it counts the fleet's reads.
+    bad_requests_get_gits_reason_and_do_not_affect_the_fleet(&up);
+    archives_contain_repository_files_only(&up);
+    a_client_that_pauses_receives_the_whole_pack(&up);
+}
+
+fn bad_requests_get_gits_reason_and_do_not_affect_the_fleet(up: &LocalFleet) {
     let source = small(&up.sources(), "thing", 2);
-    let url = import(&up, &source);
+    let url = import(up, &source);
     let tip = git(&source, &["rev-parse", "main"]);
     for version in ["protocol.version=0", "protocol.version=2"] {
         let output = git_client(
@@ -185,13 +192,11 @@ fn damaged_refs_fail_over_until_no_valid_replica_remains() {
     }
 }
 
-#[test]
-fn a_client_that_pauses_receives_the_whole_pack() {
-    let up = LocalFleet::quiet(&[]);
-    let source = heavy(&up.sources(), "thing", 30 << 20);
+fn a_client_that_pauses_receives_the_whole_pack(up: &LocalFleet) {
+    let source = heavy(&up.sources(), "large", 30 << 20);
     let request =
         packets(&format!("want {} side-band-64k|0000|done", git(&source, &["rev-parse", "main"])));
-    let mut stream = send(&import(&up, &source), "upload-pack", "", &request);
+    let mut stream = send(&import(up, &source), "upload-pack", "", &request);
     let mut received = vec![0; 200_000];
     stream.read_exact(&mut received).unwrap();
     std::thread::sleep(secs(15));
@@ -199,12 +204,10 @@ fn a_client_that_pauses_receives_the_whole_pack() {
     assert!(received.len() > 30 << 20 && received.ends_with(b"0000"), "{} bytes", received.len());
 }
 
-#[test]
-fn archives_contain_repository_files_only() {
-    let up = LocalFleet::quiet(&[]);
-    let url = import(&up, &small(&up.sources(), "thing", 1));
+fn archives_contain_repository_files_only(up: &LocalFleet) {
+    let url = import(up, &small(&up.sources(), "archived", 1));
     for (arguments, expected) in [
-        ("argument main", "thing 0\n"),
+        ("argument main", "archived 0\n"),
         ("argument missing", "no such ref: missing"),
         ("argument --add-file=config|argument main", "NACK archive option"),
         ("argument --output=stray|argument main", "NACK archive option"),

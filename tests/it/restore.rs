@@ -291,13 +291,7 @@ fn assert_rebuild_without_the_key_needs_approval(up: &LocalFleet) {
 fn assert_rebuild_holds_deletions_until_it_is_approved(up: &LocalFleet) {
     let codes = || up.json(&["status"])["health"]["codes"].to_string();
     assert!(codes().contains("GOALS_UNCONFIRMED"), "{}", codes());
-    tokio::runtime::Runtime::new().unwrap().block_on(async {
-        let url = up.database_url();
-        let db = trued_db::Database::open(&url).await.unwrap();
-        let values = [("goals.replicas-not-excess.param.grace", "1s")];
-        trued_revisions::testing::set(&db, &values).await;
-        db.close().await;
-    });
+    up.policy().set_goal("replicas-not-excess", &["param.grace=1s"]);
     up.run_ok(&["repo", "set", "pushed", "--replicas", "2"]);
     wait_until("the surplus replica is held", secs(60), || {
         up.json(&["goal", "evaluate", "replicas-not-excess"]);

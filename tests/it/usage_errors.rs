@@ -63,10 +63,15 @@ fn unknown_flags_and_keys_are_rejected() {
 }
 
 #[test]
-fn newer_data_directory_is_rejected() {
-    let mut up = LocalFleet::quiet(&[]);
-    up.process().signal("TERM");
-    up.process().wait_for_exit(trued_testkit::secs(15));
+fn data_of_a_stopped_fleet_is_not_misused() {
+    let mut up = LocalFleet::quiet(&["--fileservers", "2"]);
+    crate::restore::stop(&mut up);
+    agent_rejects_another_fileservers_root(&up);
+    agent_with_port_in_use_creates_nothing(&up);
+    newer_data_directory_is_rejected(&up);
+}
+
+fn newer_data_directory_is_rejected(up: &LocalFleet) {
     let database = up.data().join("trued.db");
     assert!(database.exists());
     add_future_migration(&database);
@@ -91,11 +96,7 @@ fn port_in_use_is_reported() {
     assert_fails_with(&output, 2, &[&address, "in use"]);
 }
 
-#[test]
-fn agent_rejects_another_fileservers_root() {
-    let mut up = LocalFleet::quiet(&[]);
-    up.process().signal("TERM");
-    up.process().wait_for_exit(trued_testkit::secs(15));
+fn agent_rejects_another_fileservers_root(up: &LocalFleet) {
     let output = trued()
         .args(["agent", "--listen", "127.0.0.1:0", "--credentials"])
         .arg(up.data().join("keys/fs-1.json"))
@@ -210,11 +211,7 @@ fn port_in_use_error_names_the_setting() {
     assert_fails_with(&output, 2, &[&hint("--listen")]);
 }
 
-#[test]
-fn agent_with_port_in_use_creates_nothing() {
-    let mut up = LocalFleet::quiet(&["--fileservers", "1"]);
-    up.process().signal("TERM");
-    up.process().wait_for_exit(trued_testkit::secs(15));
+fn agent_with_port_in_use_creates_nothing(up: &LocalFleet) {
     let occupied = std::net::TcpListener::bind("127.0.0.1:0").expect("bind port");
     let address = occupied.local_addr().expect("read local address").to_string();
     let root = up.directory.path().join("root");
@@ -227,24 +224,6 @@ fn agent_with_port_in_use_creates_nothing() {
         .expect("runs");
     assert_fails_with(&output, 2, &[&address, "in use", "--listen"]);
     assert!(!root.exists());
-}
-
-#[test]
-fn invalid_goal_override_is_refused() {
-    let up = LocalFleet::quiet(&["--fileservers", "1"]);
-    let set = |goal: &str, param: &str| {
-        up.run(&["policy", "set", &format!("goals.{goal}.param.{param}")])
-    };
-    for (goal, param, expected) in [
-        ("replicas-suffice", "nonesuch=1", "resync_timeout"),
-        ("replicas-suffice", "resync_timeout=soon", "\"soon\" does not match the type"),
-        ("replicas-sufice", "resync_timeout=7m", "replicas-suffice"),
-    ] {
-        let output = set(goal, param);
-        let printed = String::from_utf8_lossy(&output.stderr);
-        assert!(!output.status.success() && printed.contains(expected), "{printed}");
-    }
-    up.policy().set_goal("replicas-suffice", &["param.resync_timeout=7m"]);
 }
 
 #[test]
