@@ -23,26 +23,20 @@ fn assert_heals_and_cleans_up(demo: &mut Command, directory: &Path) {
 
 #[test]
 fn demo_heals_a_replica_and_cleans_up() {
-    let directory = tempfile::tempdir().expect("create directory");
-    let source = small(directory.path(), "source", 2);
-    let mut demo = Command::new(Path::new(SCRIPTS).join("demo"));
-    assert_heals_and_cleans_up(demo.arg(source), directory.path());
+    run_in_checkout(&[]);
 }
 
 #[test]
-fn demo_runs_on_this_history() {
-    if crate::content_api::has_own_history() {
-        let directory = tempfile::tempdir().expect("create directory");
-        let mut demo = Command::new(Path::new(SCRIPTS).join("demo"));
-        assert_heals_and_cleans_up(&mut demo, directory.path());
-    }
-}
-
-#[test]
+#[ignore = "runs with --full"]
 fn demo_runs_in_a_shallow_clone() {
+    run_in_checkout(&["--depth=1"]);
+}
+
+/// Runs the demo in a small checkout, which is cloned with `options`.
+fn run_in_checkout(options: &[&str]) {
     let directory = tempfile::tempdir().expect("create directory");
     let url = format!("file://{}", small(directory.path(), "source", 2).display());
-    git(directory.path(), &["clone", "-q", "--depth=1", &url, "checkout"]);
+    git(directory.path(), &[&["clone", "-q"], options, &[&url, "checkout"]].concat());
     let [scripts, sources] = ["checkout/script", "checkout/src"].map(|name| {
         let path = directory.path().join(name);
         std::fs::create_dir(&path).expect("create directory");

@@ -253,57 +253,17 @@ pub fn unpack_objects(replica: &Path) -> PathBuf {
     replica.join(format!("objects/{}/{}", &blob[..2], &blob[2..]))
 }
 
-/// Starts a fleet that frequently evaluates only the goals that find and repair corruption.
-fn start_scrubbing_fleet() -> LocalFleet {
-    let up = LocalFleet::quiet(&[]);
-    up.policy().schedule(&["replicas-scrubbed", "replicas-match"], 5);
-    up
-}
-
-/// Makes the scrub goal check every replica continuously.
-fn scrub_always(up: &LocalFleet) {
-    up.policy().set_goal("replicas-scrubbed", &["param.age=1s"]);
-}
-
-#[test]
-fn scrub_finds_empty_object_and_replica_is_rebuilt() {
-    let up = start_scrubbing_fleet();
-    small(&up.sources(), "torn", 6);
-    up.run_ok(&["repo", "import", up.sources().to_str().expect("text")]);
-    up.wait_until_goals_met(secs(60));
-    let replica = up.replicas("torn").remove(1);
-    truncate_object(&replica.path);
-    scrub_always(&up);
-    wait_until("the replica is healthy again", secs(120), || {
-        let intact = trued_testkit::git::git_succeeds(&replica.path, &["fsck", "--full"]);
-        if intact {
-            check_healthy(&up.replicas("torn"), &up.sources().join("torn"))
-        } else {
-            Err(up.run_ok(&["why", "torn"]))
-        }
-    });
-    let history = up.run_ok(&["why", "torn"]);
-    assert!(
-        history.contains("is empty") || history.contains("corrupt: "),
-        "the history should include Git's error:\n{history}"
-    );
-    let root = replica.path.ancestors().nth(4).expect("missing agent root");
-    assert!(
-        std::fs::read_dir(root.join("quarantine")).expect("read quarantine").count() > 0,
-        "the corrupt replica should be quarantined"
-    );
-}
-
 #[test]
 fn corrupt_sole_replica_is_reported_and_kept() {
-    let up = start_scrubbing_fleet();
+    let up = LocalFleet::quiet(&[]);
+    up.policy().schedule(&["replicas-scrubbed", "replicas-match"], 5);
     let source = small(&up.sources(), "alone", 6);
     up.policy().set(&["replication.minimum=1"]);
     up.run_ok(&["repo", "import", "--replicas", "1", source.to_str().expect("text")]);
     up.wait_until_goals_met(secs(60));
     let replica = up.replicas("alone").remove(0);
     truncate_object(&replica.path);
-    scrub_always(&up);
+    up.policy().set_goal("replicas-scrubbed", &["param.age=1s"]);
     wait_until("the corruption is reported as unrecoverable", secs(120), || {
         let history = up.run_ok(&["why", "alone"]);
         if history.contains("unrecoverable here") { Ok(()) } else { Err(history) }

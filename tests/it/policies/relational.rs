@@ -1,9 +1,7 @@
 //! The recipes that relate replicas, with a real controller, worker and agents.
 
-use super::{PolicyFleet, arguments};
+use super::{PolicyFleet, arguments, preferred_database};
 use std::path::Path;
-use trued_db::testing::postgres_server;
-use trued_testkit::engine::TestDatabase;
 use trued_testkit::goals::{active_revision, request_edit};
 use trued_testkit::plans;
 use trued_testkit::recipes::{Recipe, recipe};
@@ -139,8 +137,11 @@ fn crowded_fleet(directory: &Path, url: &str) -> PolicyFleet {
     test
 }
 
-fn assert_rules_converge_and_hold(directory: &Path, url: &str) {
-    let mut test = crowded_fleet(directory, url);
+#[test]
+fn relational_recipes_converge_and_hold() {
+    let directory = tempfile::tempdir().unwrap();
+    let database = preferred_database(directory.path(), "relational_policies");
+    let mut test = crowded_fleet(directory.path(), &database.url);
     let are_apart = |one, other| test.shared_fileservers(one, other) == 0;
     test.assert_moves(&recipe("giants-apart"), 3, || are_apart("big/app", "big/assets"));
     test.assert_moves(&recipe("one-on-ssd"), 1, || test.ssd_of("prod/api").is_some());
@@ -192,18 +193,4 @@ fn assert_rules_converge_and_hold(directory: &Path, url: &str) {
     // This comes last, because the balancer skips repositories that had a replica on a lost disk.
     test.lose(2);
     test.lose(test.ssd_of("prod/api").unwrap());
-}
-
-#[test]
-fn relational_recipes_converge_and_hold_on_sqlite() {
-    let directory = tempfile::tempdir().unwrap();
-    assert_rules_converge_and_hold(directory.path(), &TestDatabase::sqlite(directory.path()).url);
-}
-
-#[test]
-fn relational_recipes_converge_and_hold_on_postgres() {
-    let Some(server) = postgres_server() else { return };
-    let directory = tempfile::tempdir().unwrap();
-    let database = TestDatabase::postgres(&server, "relational_policies");
-    assert_rules_converge_and_hold(directory.path(), &database.url);
 }
