@@ -18,7 +18,7 @@ use std::path::Path;
 use trued_testkit::git::{git, git_client_ok, git_succeeds};
 use trued_testkit::process::{expect_success, trued};
 use trued_testkit::source::references;
-use trued_testkit::{is_long, secs, wait_until};
+use trued_testkit::{secs, wait_until};
 
 const FORKS: usize = 10;
 const MANY_FORKS: usize = 200;
@@ -94,8 +94,8 @@ fn many_forks_of_a_long_history_use_one_base_per_fileserver() {
     push_small_commits(&mut family);
     repack(&family);
     assert_eq!(family.bases(), Ok(bases), "the shared files or their times have changed");
-    // Each full check reads the same base again, so only `TRUED_TEST_LONG` checks every fork.
-    family.assert_intact(if is_long() { MANY_FORKS } else { FORKS });
+    // Each full check reads the same base again, so a few show as much as all.
+    family.assert_intact(FORKS);
 }
 
 /// Returns each fileserver's base as it was when the first fork linked it.

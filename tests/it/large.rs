@@ -43,8 +43,6 @@ fn large_push_and_clone_use_bounded_memory() {
     let router = fleet.add_router("rt-1", &[]).git;
     let url = format!("http://{router}/thing.git");
     let large = heavy(directory.path(), "large", mebibytes << 20);
-    // The content is incompressible, so trying would only cost the client CPU time.
-    git(&large, &["config", "pack.compression", "0"]);
     let assert_streams = |what: &str, work_dir: &Path, arguments: &[&str]| {
         let all: Vec<&Process> = fleet.routers.iter().chain(&fleet.agents).collect();
         for process in &all {
@@ -79,7 +77,6 @@ fn large_import_uses_bounded_memory() {
     let engine = TestDatabase::sqlite(directory.path());
     let fleet = TestFleet::start(directory.path(), &engine.url, 2, SETTINGS);
     let large = heavy(directory.path(), "large", mebibytes() << 20);
-    git(&large, &["config", "pack.compression", "0"]);
     fleet.run_ok(&["repo", "create", "warm-up"]);
 
     let controller = fleet.controller.as_ref().expect("a controller");

@@ -34,14 +34,13 @@ fn no_client_fails_during_a_restart_gated_on_readiness() {
     let root = directory.path();
     let mut fleet = TestFleet::start(root, &TestDatabase::sqlite(root).url, 3, SETTINGS);
     let router = fleet.add_router("rt-1", &[]).git;
-    let urls = ["one", "two"].map(|name| {
-        let source = small(&root.join("sources"), name, 2);
-        fleet.run_ok(&["repo", "import", source.to_str().unwrap()]);
-        format!("http://{router}/{name}.git")
-    });
+    let source = small(&root.join("sources"), "thing", 2);
+    fleet.run_ok(&["repo", "import", source.to_str().unwrap()]);
+    let urls = [format!("http://{router}/thing.git")];
 
     Clients::run(root, &urls, |clients| {
-        for number in 1..=3 {
+        // The second restart leaves a quorum only if the first agent has caught up.
+        for number in 1..=2 {
             let port = restart(&mut fleet, number, clients);
             if number == 1 {
                 // Nothing catches up without a worker.

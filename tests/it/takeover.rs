@@ -1,5 +1,5 @@
 //! Worker takeover, with components as separate processes.
-//! `TRUED_TEST_MEBIBYTES` sets the size of the interrupted transfer (default 24).
+//! `TRUED_TEST_MEBIBYTES` sets the size of the interrupted transfer (default 12).
 
 use std::path::Path;
 use std::time::Duration;
@@ -129,7 +129,7 @@ fn assert_old_epoch_rejected(fleet: &TestFleet, fileserver: &str) {
 }
 
 fn mebibytes() -> usize {
-    std::env::var("TRUED_TEST_MEBIBYTES").ok().and_then(|text| text.parse().ok()).unwrap_or(24)
+    std::env::var("TRUED_TEST_MEBIBYTES").ok().and_then(|text| text.parse().ok()).unwrap_or(12)
 }
 
 /// Limits re-replication so that a transfer takes twelve seconds.

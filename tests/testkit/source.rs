@@ -41,6 +41,8 @@ pub fn heavy(parent: &Path, name: &str, bytes: usize) -> PathBuf {
     let path = parent.join(name);
     std::fs::create_dir_all(&path).expect("create directory");
     git(&path, &["init", "-q", "-b", "main"]);
+    // Trying to compress it would only cost CPU time.
+    git(&path, &["config", "core.compression", "0"]);
     let mut noise = vec![0; bytes];
     let mut state = 0x9e37_79b9_7f4a_7c15_u64;
     for chunk in noise.chunks_mut(8) {

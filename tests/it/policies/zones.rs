@@ -30,7 +30,7 @@ impl DiskWatch {
                 if found.is_some() || is_last {
                     return found;
                 }
-                std::thread::sleep(Duration::from_millis(20));
+                std::thread::sleep(Duration::from_millis(200));
             }
         });
         Self { is_stopped, thread }
