@@ -18,8 +18,14 @@ mod tokens;
 
 use files::{File, list, production_sources, read, root};
 
-const PAGES: &[&str] =
-    &["docs", "README.md", "CHANGELOG.md", "CONTRIBUTING.md", "packaging/README.md"];
+const PAGES: &[&str] = &[
+    "docs",
+    "README.md",
+    "CHANGELOG.md",
+    "CONTRIBUTING.md",
+    "packaging/README.md",
+    "tests/README.md",
+];
 
 #[track_caller]
 fn assert_none(violations: impl IntoIterator<Item = String>) {

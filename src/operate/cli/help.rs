@@ -160,7 +160,7 @@ mod tests {
 
         let project = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../../..");
         let sources = "README.md CONTRIBUTING.md SECURITY.md docs goals repairs packaging script \
-                       config src tests/deployment";
+                       config src tests/deployment tests/README.md";
         let mut pending: Vec<_> = sources.split(' ').map(|path| project.join(path)).collect();
         let mut failures = Vec::new();
         while let Some(path) = pending.pop() {
