@@ -5,7 +5,7 @@
 //! as processes with separate networks, disks and clocks. Routers serve HTTP and SSH and use the
 //! routing map. With `ENGINE=sqlite`, a shared file replaces PostgreSQL.
 //!
-//! Use `script/fleet SEED=… MINUTES=…` for longer runs; the test suite uses a new seed each time.
+//! Use `script/fleet SEED=… MINUTES=…` for longer runs; it and the full run draw a new seed.
 //! This is a separate binary because it saturates two CPUs and would make other tests time out.
 
 #![allow(clippy::expect_used, clippy::unwrap_used, reason = "tests")]
@@ -43,8 +43,11 @@ use std::sync::Mutex;
 use std::time::Duration;
 use storage_limit::Tenant;
 use transport::Endpoints;
-use trued_testkit::{history, secs};
+use trued_testkit::{history, is_full_run, secs};
 
+/// CI always injects the same faults, so that a failure points at the change under test. This seed
+/// starts with lost refs, kills of three kinds of process, a partition and database outages.
+const CI_SEED: u64 = 39_680;
 /// Most seconds of faults in one round.
 const MAX_STORM_SECONDS: u64 = 120;
 /// A run at least this long must inject every selected fault kind.
@@ -80,8 +83,9 @@ fn nothing_acknowledged_is_lost_whatever_fails() {
     if network::rerun_in_namespace("nothing_acknowledged_is_lost_whatever_fails") {
         return;
     }
-    let seed = env_number("TRUED_TEST_SEED")
-        .unwrap_or_else(|| trued_runtime::clock::now().as_millis().unsigned_abs() % 1_000_000);
+    let new_seed = trued_runtime::clock::now().as_millis().unsigned_abs() % 1_000_000;
+    let default_seed = if is_full_run() { new_seed } else { CI_SEED };
+    let seed = env_number("TRUED_TEST_SEED").unwrap_or(default_seed);
     let duration = secs(env_number("TRUED_TEST_FLEET").unwrap_or(30));
     let all = std::env::var_os("TRUED_TEST_ALL_FAULTS").is_some();
     println!("TRUED_TEST_SEED={seed}");
