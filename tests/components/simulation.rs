@@ -55,6 +55,7 @@ fn env_number(name: &str) -> Option<u64> {
     std::env::var(name).ok().and_then(|text| text.parse().ok())
 }
 
+// Runs in CI.
 #[test]
 #[ignore = "slow"]
 fn invariants_hold_and_fleet_recovers() {

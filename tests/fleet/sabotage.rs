@@ -10,6 +10,7 @@ use super::{network, new_model, residency, rounds};
 use trued_testkit::{secs, wait_until};
 
 #[test]
+#[ignore = "runs with --full"]
 fn each_check_notices_its_broken_promise() {
     let _machine = super::MACHINE.lock();
     if network::rerun_in_namespace("sabotage::each_check_notices_its_broken_promise") {

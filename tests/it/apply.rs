@@ -47,6 +47,7 @@ fn fleet_with_site() -> LocalFleet {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn wait_covers_follow_on_copies_and_ignores_other_findings() {
     let up = fleet_with_site();
     up.run_ok(&["exception", "pause", "replicas-suffice", "--for", "1h", "--reason", "a storm"]);
@@ -73,7 +74,6 @@ fn wait_covers_follow_on_copies_and_ignores_other_findings() {
 }
 
 #[test]
-#[ignore = "slow"]
 fn wait_for_a_strict_rule_ends_after_the_forbidden_copy_is_purged() {
     let up = fleet_with_site();
     let fileserver = up.replicas("site").remove(0).fileserver;
@@ -87,7 +87,7 @@ fn wait_for_a_strict_rule_ends_after_the_forbidden_copy_is_purged() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "runs with --full"]
 fn blocked_change_needs_an_acceptance_and_fails_its_wait() {
     let up = fleet_with_site();
     let revision = active_revision(&up.url());
@@ -105,7 +105,7 @@ fn blocked_change_needs_an_acceptance_and_fails_its_wait() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "runs with --full"]
 fn wait_keeps_the_pace_of_a_batch_and_fails_on_a_blocked_notification() {
     let up = fleet_with_site();
     let notifying = REPORT_GOAL.replace("--\n", "-- repair: notify\n");

@@ -125,6 +125,7 @@ fn backed_up_fleet(url: &str, environment: &[(&'static str, String)]) -> LocalFl
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn backups_after_a_rotation_do_not_need_the_old_key() {
     let store = tempfile::tempdir().unwrap();
     let up = backed_up_fleet(store.path().to_str().unwrap(), &[]);
@@ -194,6 +195,7 @@ fn an_emptied_s3_bucket_is_refilled() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn an_emptied_store_is_refilled_and_a_forged_point_is_refused_and_replaced() {
     let directory = tempfile::tempdir().unwrap();
     let store = directory.path().join("store");

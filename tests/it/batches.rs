@@ -38,6 +38,7 @@ const CRASHES: [(&str, Victim); 3] = [
 ];
 
 #[test]
+#[ignore = "runs with --full"]
 fn evacuation_survives_a_kill_of_each_process_in_a_batch() {
     let directory = tempfile::tempdir().expect("create directory");
     let database = TestDatabase::sqlite(directory.path());

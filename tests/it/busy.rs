@@ -135,6 +135,7 @@ fn invalidated_attempts(fleet: &TestFleet) -> usize {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn resync_under_load_falls_back_to_short_write_lock() {
     let directory = tempfile::tempdir().expect("create directory");
     let engine = TestDatabase::sqlite(directory.path());
@@ -263,7 +264,6 @@ fn wait_while_killing(
     kills
 }
 
-// `under_load`, `removal` and `takeover` cover its parts in every run.
 #[test]
 #[ignore = "runs with --full"]
 fn no_push_is_lost_during_moves_removals_and_crashes() {

@@ -111,6 +111,7 @@ fn replicas_added_during_pushes_become_voters() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn mirror_push_with_many_refs_succeeds() {
     let count = env_size("TRUED_TEST_REFERENCES", 2_000);
     let up = LocalFleet::quiet(&["--fileservers", "3"]);

@@ -17,6 +17,7 @@ use trued_testkit::ssh::{SshClient, require_openssh};
 use trued_testkit::{is_full_run, skip};
 
 #[test]
+#[ignore = "runs with --full"]
 fn reads_and_merges_equal_stock_git_and_resist_hostile_requests() {
     let mut fixture = Fixture::start(1, "");
     fixture.step("stock_git", "awkward_sha1_history");
@@ -35,6 +36,7 @@ fn reads_and_merges_equal_stock_git_and_resist_hostile_requests() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn writes_are_ordinary_pushes_through_any_router() {
     let port = free_port();
     let secret = tempfile::NamedTempFile::new().unwrap();
@@ -93,6 +95,7 @@ fn forks_reveal_only_what_their_refs_reach() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn real_clients_work_and_responses_match_githubs_schema() {
     if !has_python_modules("jwt, cryptography") {
         return;

@@ -121,6 +121,7 @@ fn wait_until_healthy(fleet: &TestFleet, name: &str, refs: &str) {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn every_kind_of_file_heals_from_every_kind_of_corruption() {
     let directory = tempfile::tempdir().expect("create directory");
     let mut fleet = start(directory.path());
@@ -177,6 +178,7 @@ fn replicas_that_are_corrupt_in_different_objects_are_salvaged() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn refs_that_are_damaged_on_every_replica_heal_without_a_backup() {
     let directory = tempfile::tempdir().expect("create directory");
     let mut fleet = start(directory.path());
@@ -205,6 +207,7 @@ fn refs_that_are_damaged_on_every_replica_heal_without_a_backup() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn waiting_for_a_scrub_ends_when_salvage_fails() {
     let directory = tempfile::tempdir().expect("create directory");
     let mut fleet = start(directory.path());

@@ -69,6 +69,7 @@ fn dead_fileserver_is_replaced_after_grace_period() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn children_exit_with_parent_and_restart_resumes() {
     let mut up = LocalFleet::quiet(&[]);
     small(&up.sources(), "kept", 3);

@@ -41,6 +41,7 @@ fn wait_for_codes(status: impl Fn() -> Value, expected: &[(&str, &str)]) {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn missing_stores_degrade_only_their_features_until_they_return() {
     let directory = tempfile::tempdir().unwrap();
     let root = directory.path();
@@ -81,6 +82,7 @@ fn missing_stores_degrade_only_their_features_until_they_return() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn dependencies_that_only_a_worker_lacks_are_reported() {
     let directory = tempfile::tempdir().unwrap();
     let root = directory.path();
@@ -99,6 +101,7 @@ fn dependencies_that_only_a_worker_lacks_are_reported() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn a_local_fleet_does_not_recreate_its_lfs_store() {
     let mut up = LocalFleet::quiet(&["--fileservers", "1"]);
     up.process().signal("TERM");

@@ -57,6 +57,7 @@ fn wait_for_replicas(up: &LocalFleet, count: usize) {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn destructive_goals_wait_for_approval_and_can_be_undone() {
     let directory = tempfile::tempdir().unwrap();
     let calls = directory.path().join("calls");

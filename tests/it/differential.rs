@@ -32,6 +32,7 @@ fn start_fleet() -> LocalFleet {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn client_operations_match_stock_git_over_http() {
     let up = start_fleet();
     let stock = HttpBackend::start(&up.sources());
@@ -42,6 +43,7 @@ fn client_operations_match_stock_git_over_http() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn client_operations_match_stock_git_over_ssh() {
     if !require_openssh() {
         return;

@@ -135,6 +135,7 @@ fn full_disks_are_reported_reject_pushes_and_accept_deletions() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn replica_that_a_full_disk_cannot_update_is_moved() {
     let Some(test) = Fixture::start(4) else { return };
     let full = test.replica_host();
@@ -149,6 +150,7 @@ fn replica_that_a_full_disk_cannot_update_is_moved() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn read_only_disk_is_reported_as_failing_and_replaced() {
     let Some(mut test) = Fixture::start(4) else { return };
     let failing = test.replica_host();

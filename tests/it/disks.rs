@@ -72,6 +72,7 @@ fn rows(fleet: &TestFleet, names: &[String]) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn database_is_rebuilt_without_changing_disks() {
     const AGENTS: usize = 6;
     let directory = tempfile::tempdir().expect("create directory");
@@ -159,6 +160,7 @@ fn database_is_rebuilt_without_changing_disks() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn rebuilt_database_has_the_goals_role() {
     let Some(server) = postgres_server() else { return };
     let directory = tempfile::tempdir().expect("create directory");
@@ -180,6 +182,7 @@ fn rebuilt_database_has_the_goals_role() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn removed_repositories_stay_removed_when_the_database_is_rebuilt() {
     let directory = tempfile::tempdir().expect("create directory");
     let engine = TestDatabase::sqlite(directory.path());
@@ -254,6 +257,7 @@ pub fn unpack_objects(replica: &Path) -> PathBuf {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn corrupt_sole_replica_is_reported_and_kept() {
     let up = LocalFleet::quiet(&[]);
     up.policy().schedule(&["replicas-scrubbed", "replicas-match"], 5);
@@ -306,6 +310,7 @@ fn stale_locks_are_removed_and_replica_is_resynced() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn import_retries_on_other_disks_after_running_out_of_space() {
     let directory = tempfile::tempdir().expect("create directory");
     // The source uses alternates, so its size is unknown until it is sent.
@@ -339,6 +344,7 @@ fn import_retries_on_other_disks_after_running_out_of_space() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn partial_import_restarts_when_source_changes() {
     let directory = tempfile::tempdir().expect("create directory");
     let engine = TestDatabase::sqlite(directory.path());

@@ -208,6 +208,7 @@ fn live_elsewhere(replicas: &[ReplicaInfo], excluded: &[&str]) -> usize {
 
 // The schedule is yearly, the processes share only the database, and no goal has its usual name.
 #[test]
+#[ignore = "runs with --full"]
 fn renamed_goals_drain_and_rereplicate_through_triggers_alone() {
     let directory = tempfile::tempdir().expect("create directory");
     let settings = "[goals]\nschedule = \"0 0 0 1 1 *\"\n";

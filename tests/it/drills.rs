@@ -63,6 +63,7 @@ struct Witness {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn policy_and_metadata_survive_the_loss_of_the_database() {
     if !lfs::require_git_lfs() {
         return;
@@ -88,6 +89,7 @@ fn policy_and_metadata_survive_the_loss_of_the_database() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn policy_and_metadata_survive_in_a_backup_directory() {
     if lfs::require_git_lfs() {
         lose_all_but_the_store(&directory_store(&tempfile::tempdir().unwrap()));
@@ -145,6 +147,7 @@ fn lose_all_but_the_store(environment: &Environment) {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn restore_fails_closed_without_a_policy_or_a_point_after_a_purge() {
     let store = tempfile::tempdir().unwrap();
     let old = start(&directory_store(&store), None);
@@ -186,6 +189,7 @@ fn restore_fails_closed_without_a_policy_or_a_point_after_a_purge() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn fork_waits_for_a_parent_that_a_strict_rule_reads_and_follows_its_new_id() {
     let store = tempfile::tempdir().unwrap();
     let old = start(&directory_store(&store), None);
@@ -210,6 +214,7 @@ fn fork_waits_for_a_parent_that_a_strict_rule_reads_and_follows_its_new_id() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn fleet_without_its_policy_serves_only_reads() {
     if !lfs::require_git_lfs() || !require_openssh() {
         return;

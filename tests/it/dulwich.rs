@@ -12,6 +12,7 @@ use trued_testkit::up::LocalFleet;
 const PROGRAM: &str = include_str!("dulwich/client.py");
 
 #[test]
+#[ignore = "runs with --full"]
 fn dulwich_clones_fetches_and_pushes() {
     let probe = "import inspect; from dulwich import porcelain as p; \
          inspect.signature(p.push).parameters['atomic']";

@@ -89,6 +89,7 @@ fn unfinished(host: &str, path: &str, content_type: &str, body: &str) -> String 
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn unfinished_requests_keep_the_router_and_the_controller_below_one_gibibyte() {
     raise_file_limit();
     let directory = tempfile::tempdir().expect("create directory");
@@ -135,6 +136,7 @@ fn unfinished_requests_keep_the_router_and_the_controller_below_one_gibibyte() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn greedy_client_does_not_stop_others_at_any_stage() {
     raise_file_limit();
     let directory = tempfile::tempdir().expect("create directory");

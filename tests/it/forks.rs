@@ -54,6 +54,7 @@ fn forks_share_a_base_through_repacks_corruption_and_the_loss_of_their_parent() 
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn large_family_uses_the_whole_fleet_and_still_shares() {
     let mut family = Family::start(|path| history::generate(path, 2));
     for number in 4..=6 {

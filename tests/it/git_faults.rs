@@ -61,7 +61,6 @@ impl Fixture {
 }
 
 #[test]
-#[ignore = "slow"]
 fn a_fileserver_whose_upload_pack_hangs_fails_no_clone_and_is_reported() {
     let fixture = Fixture::start(&[]);
     let first = fixture.first_fileserver();
@@ -71,7 +70,7 @@ fn a_fileserver_whose_upload_pack_hangs_fails_no_clone_and_is_reported() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "runs with --full"]
 fn a_git_that_hangs_after_its_first_output_fails_one_clone_and_is_reported() {
     let fixture = Fixture::start(&[]);
     let first = fixture.first_fileserver();
@@ -83,7 +82,7 @@ fn a_git_that_hangs_after_its_first_output_fails_one_clone_and_is_reported() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "runs with --full"]
 fn a_fileserver_that_fails_api_archives_is_reported_although_it_serves_other_queries() {
     let fixture = Fixture::start(&[]);
     let first = fixture.first_fileserver();
@@ -100,7 +99,7 @@ fn a_fileserver_that_fails_api_archives_is_reported_although_it_serves_other_que
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "runs with --full"]
 fn a_repository_whose_git_fails_on_every_replica_is_reported() {
     let fixture = Fixture::start(&[]);
     fixture.inject("*", "upload-pack", "exit 128");
@@ -108,7 +107,7 @@ fn a_repository_whose_git_fails_on_every_replica_is_reported() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "runs with --full"]
 fn a_repository_whose_pushes_hang_or_fail_on_every_replica_is_reported() {
     let fixture = Fixture::start(&[]);
     let source = trued_testkit::source::heavy(&fixture.up.sources(), "heavy", 2 << 20);
@@ -121,7 +120,7 @@ fn a_repository_whose_pushes_hang_or_fail_on_every_replica_is_reported() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "runs with --full"]
 fn a_push_that_stalls_on_every_replica_is_reported_and_still_commits() {
     let fixture = Fixture::start(&[]);
     let source = trued_testkit::source::heavy(&fixture.up.sources(), "heavy", 2 << 20);
@@ -138,6 +137,7 @@ fn a_push_that_stalls_on_every_replica_is_reported_and_still_commits() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn a_read_that_outlasts_the_deadline_on_every_replica_is_served() {
     let fixture = Fixture::start(&[
         ("TRUED_ROUTER__PER_TRY_TIMEOUT", "2s"),

@@ -31,6 +31,7 @@ fn run(up: &LocalFleet, checkout: &Path, commands: &str) -> String {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn guide_exports_plans_applies_rolls_back_and_undoes() {
     let [export, plan, apply, confirm, roll_back, undo] = markdown::code(PAGE, "sh")[..] else {
         panic!("the guide's commands have changed");

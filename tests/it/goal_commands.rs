@@ -38,6 +38,7 @@ fn goal_check_fails_on_missing_table() {
 
 /// For a goal with one file per engine, only the current engine's file is checked.
 #[test]
+#[ignore = "runs with --full"]
 fn goal_check_uses_current_engines_files() {
     let directory = tempfile::tempdir().expect("create directory");
     let goals = directory.path().join("goals");

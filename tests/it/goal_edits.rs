@@ -122,6 +122,7 @@ fn invalid_edit_keeps_previous_version_and_reports_location() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn saved_files_never_revert_a_command() {
     let mut up = LocalFleet::quiet(&["--fileservers", "1"]);
     let save_limit = |up: &LocalFleet, limit: u32| {
@@ -166,6 +167,7 @@ fn saved_files_never_revert_a_command() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn saving_a_file_applies_it_and_saving_by_rename_deletes_nothing() {
     let up = LocalFleet::quiet(&["--fileservers", "1"]);
     let goals = up.data().join("goals");
@@ -201,6 +203,7 @@ fn saving_a_file_applies_it_and_saving_by_rename_deletes_nothing() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn goal_that_times_out_does_not_delay_others() {
     let up = LocalFleet::start(&[]);
     // A goal must finish to be applied, so this one is endless only once a repository exists.

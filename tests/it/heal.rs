@@ -8,6 +8,7 @@ use trued_testkit::up::{LocalFleet, assert_healthy, check_healthy};
 use trued_testkit::{secs, wait_until};
 
 #[test]
+#[ignore = "runs with --full"]
 fn every_kind_of_corruption_is_repaired() {
     let up = LocalFleet::quiet(&[]);
     for (name, _) in CORRUPTIONS {
@@ -38,6 +39,7 @@ fn every_kind_of_corruption_is_repaired() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn repository_with_many_refs_is_imported_and_replicated() {
     let up = LocalFleet::quiet(&["--fileservers", "5"]);
     let source = many_references(&up.sources(), "many.git", 12_000);

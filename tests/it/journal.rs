@@ -18,6 +18,7 @@ SELECT name AS key
 ";
 
 #[test]
+#[ignore = "runs with --full"]
 fn new_fleet_is_healthy_and_quiet_and_a_failed_repair_is_a_warning() {
     let directory = tempfile::tempdir().expect("create directory");
     let data = directory.path().join("data");

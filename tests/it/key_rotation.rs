@@ -143,6 +143,7 @@ fn fleet_serves_during_rotations_and_refuses_old_keys() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn local_fleet_restarts_with_rotated_keys() {
     let mut up = LocalFleet::quiet(&[]);
     let files = ["controller", "worker", "router", "fs-1"]

@@ -72,6 +72,7 @@ fn large_push_and_clone_use_bounded_memory() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn large_import_uses_bounded_memory() {
     let directory = tempfile::tempdir().expect("create directory");
     let engine = TestDatabase::sqlite(directory.path());

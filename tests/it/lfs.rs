@@ -133,6 +133,7 @@ fn git_lfs_pushes_and_clones_over_http_and_ssh() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn local_fleet_serves_objects_from_the_api_and_keeps_them_for_an_undelete() {
     if !require_git_lfs() {
         return;

@@ -119,6 +119,7 @@ fn a_destroyed_lfs_store_is_restored_although_the_old_chain_expires() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn a_lost_lfs_object_is_reported_until_it_is_pushed_again_and_a_purge_is_final() {
     if !require_git_lfs() {
         return;
@@ -155,6 +156,7 @@ fn a_lost_lfs_object_is_reported_until_it_is_pushed_again_and_a_purge_is_final()
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn purge_covers_a_removed_repository_and_a_restore_before_the_repair() {
     if !require_git_lfs() {
         return;
@@ -181,6 +183,7 @@ fn purge_covers_a_removed_repository_and_a_restore_before_the_repair() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn git_data_is_backed_up_while_the_lfs_store_is_unreachable() {
     if !require_git_lfs() {
         return;

@@ -98,6 +98,7 @@ fn mirror_follows_its_upstream_and_outlasts_its_failures() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn empty_sha256_upstream_is_imported_and_mirrored_through_a_proxy_that_the_fleet_ignores() {
     let mut up = LocalFleet::idle(&["--fileservers", "1", "--schedule", QUIET_SCHEDULE]);
     let directory = tempfile::tempdir().unwrap();
@@ -128,6 +129,7 @@ fn empty_sha256_upstream_is_imported_and_mirrored_through_a_proxy_that_the_fleet
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn mirror_copies_lfs_objects_over_ssh_with_rotated_credentials() {
     if !lfs::require_git_lfs() || !require_openssh() {
         return;

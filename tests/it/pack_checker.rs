@@ -75,6 +75,7 @@ fn wait_for_exit(pid: i32) {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn checker_is_confined_and_replaced_and_ends_with_its_agent() {
     let mut fixture = Fixture::start();
     fixture.push(b"first");

@@ -331,6 +331,7 @@ fn every_block_of_commands_has_a_test() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn replication_and_scrub_recipes_converge() {
     let directory = tempfile::tempdir().unwrap();
     let database = preferred_database(directory.path(), "policies");
@@ -382,6 +383,7 @@ fn replication_and_scrub_recipes_converge() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn placement_recipes_converge() {
     let directory = tempfile::tempdir().unwrap();
     let database = TestDatabase::sqlite(directory.path());

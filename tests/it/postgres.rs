@@ -289,6 +289,7 @@ fn wait_for_standby(primary: &PostgresServer) {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn slow_database_throttles_dispatch_and_recovers_gradually() {
     let directory = tempfile::tempdir().expect("create directory");
     let Some(server) = PostgresServer::start(directory.path(), &[]) else {
@@ -319,6 +320,7 @@ fn slow_database_throttles_dispatch_and_recovers_gradually() {
 
 // `commit_delay` slows only the commits that wait for the disk, and no query.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "runs with --full"]
 async fn slow_commits_throttle_even_an_idle_process() {
     let directory = tempfile::tempdir().expect("create directory");
     let slow = ["fsync=on", "synchronous_commit=on", "commit_delay=100000", "commit_siblings=0"];
@@ -359,6 +361,7 @@ fn wait_for_rate(fleet: &TestFleet, timeout: Duration, ok: impl Fn(i64) -> bool)
 
 // Existing sessions survive the password change. New ones fail until the file is updated.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "runs with --full"]
 async fn password_file_is_reloaded_without_restart() {
     let directory = tempfile::tempdir().expect("create directory");
     let Some(server) = PostgresServer::start(directory.path(), &[]) else {

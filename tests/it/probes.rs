@@ -63,6 +63,7 @@ fn every_component_serves_probes_on_any_address() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn check_and_startup_report_the_same_error() {
     let directory = tempfile::tempdir().expect("create directory");
     let file = directory.path().join("trued.toml");

@@ -45,6 +45,7 @@ fn rejections_name_the_limit_and_change_nothing() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn parallel_pushes_through_two_routers_stay_within_the_size_limit() {
     let directory = tempfile::tempdir().expect("create directory");
     let engine = TestDatabase::sqlite(directory.path());

@@ -83,6 +83,7 @@ fn push_is_recovered_consistently_after_router_crash() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn evaluations_recover_push_of_dead_router() {
     let directory = tempfile::tempdir().expect("create directory");
     assert_recovered_by_evaluations(
@@ -96,6 +97,7 @@ fn evaluations_recover_push_of_dead_router() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn evaluations_recover_push_after_database_outage() {
     let directory = tempfile::tempdir().expect("create directory");
     let Some(mut server) = PostgresServer::start(directory.path(), &[]) else {

@@ -51,6 +51,7 @@ fn response(mut stream: TcpStream) -> String {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn healthy_fleet_serves_unusual_reads() {
     let up = LocalFleet::quiet(&[]);
     // This comes first, because it counts the fleet's reads.
@@ -117,6 +118,7 @@ fn bad_requests_get_gits_reason_and_do_not_affect_the_fleet(up: &LocalFleet) {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn a_replica_that_fails_mid_stream_is_avoided_and_repaired() {
     let up = LocalFleet::quiet(&[]);
     let source = heavy(&up.sources(), "thing", 1 << 20);

@@ -90,6 +90,7 @@ fn label_change_writes_a_small_record_to_the_store_that_a_rebuild_uses() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn record_changes_reach_the_store_without_a_scheduled_evaluation() {
     let store = tempfile::tempdir().unwrap();
     let mut up = LocalFleet::idle(&["--fileservers", "3", "--schedule", "0 0 0 1 1 *"]);
@@ -109,6 +110,7 @@ fn record_changes_reach_the_store_without_a_scheduled_evaluation() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn label_that_the_database_lost_fails_closed_until_a_rebuild() {
     let mut up = LocalFleet::quiet(&["--fileservers", "3"]);
     for name in ["forged", "site"] {
@@ -186,6 +188,7 @@ fn label_that_the_database_lost_fails_closed_until_a_rebuild() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn newer_document_under_an_unknown_key_is_kept_and_reported_but_stops_nothing() {
     let mut up = LocalFleet::quiet(&["--fileservers", "3"]);
     up.run_ok(&["repo", "create", "site"]);
@@ -213,6 +216,7 @@ fn newer_document_under_an_unknown_key_is_kept_and_reported_but_stops_nothing() 
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn forgotten_repository_keeps_its_purge_when_it_is_restored() {
     let store = tempfile::tempdir().unwrap();
     let mut up = LocalFleet::idle(&["--fileservers", "3", "--schedule", "0 0 0 1 1 *"]);
@@ -253,6 +257,7 @@ fn wait_for_health(up: &LocalFleet, text: &str) {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn record_moves_with_its_replica_and_a_lost_one_needs_an_admin() {
     let mut up = LocalFleet::quiet(&["--fileservers", "4"]);
     for name in ["moved", "lost"] {

@@ -19,6 +19,7 @@ fn wait_for_code(up: &LocalFleet, raised: bool) {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn lost_key_is_reported_and_a_mirror_stays_read_only_until_it_has_new_credentials() {
     let mut up = LocalFleet::idle(&["--fileservers", "1", "--schedule", QUIET_SCHEDULE]);
     up.launch();

@@ -105,6 +105,7 @@ fn redis_failures_delay_repairs_by_at_most_one_poll() {
 // The router is a separate process and the next scheduled evaluation is months away, so only its
 // notification can trigger the resync.
 #[test]
+#[ignore = "runs with --full"]
 fn router_triggers_immediate_resync_of_lagging_replica() {
     let Some(mut redis) = Redis::prepare() else {
         return trued_testkit::skip("no redis-server is installed");

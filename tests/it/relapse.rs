@@ -14,7 +14,6 @@ use trued_testkit::{history, secs, wait_until};
 
 const SETTINGS: &str = "[goals]\nschedule = \"*/2 * * * * *\"\n[heartbeat]\ninterval = \"2s\"\n";
 
-// The controller's tests cover the escalation, and `busy` the write lock, in every run.
 #[test]
 #[ignore = "runs with --full"]
 fn recurring_corruption_escalates_to_write_lock_then_stuck() {

@@ -61,6 +61,7 @@ fn removal_survives_crash_at_every_failpoint() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn removal_survives_worker_and_agent_crashing_together() {
     let directory = tempfile::tempdir().expect("create directory");
     let engine = postgres_server().map(|server| TestDatabase::postgres(&server, "removal"));

@@ -121,6 +121,7 @@ fn quarantined(replica: &Path) -> usize {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn destroyed_repository_and_fork_heal_from_current_backups_without_unreachable_objects() {
     let site = Site::start();
     let secret = site.push("secret");
@@ -184,7 +185,7 @@ fn stale_backup_needs_an_admin_and_a_returning_replica_cannot_undo_the_restore()
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "runs with --full"]
 fn offline_fileservers_are_replaced_from_the_backup_only_once_all_are_declared_lost() {
     let mut site = Site::start();
     for number in 1..=3 {
@@ -205,7 +206,7 @@ fn offline_fileservers_are_replaced_from_the_backup_only_once_all_are_declared_l
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "runs with --full"]
 fn rewind_refuses_damaged_and_purged_points_and_survives_crashes() {
     let mut site = Site::start();
     site.push("unwanted");

@@ -85,6 +85,7 @@ fn transfer_resumes_after_worker_and_agent_crashes() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn unresponsive_destination_is_replaced() {
     let directory = tempfile::tempdir().expect("create directory");
     let (_engine, fleet) = fleet(directory.path(), 3, "2MiB");

@@ -204,6 +204,7 @@ fn worker_runs_only_programs_from_its_own_configuration() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn edited_repair_is_in_force_after_a_restart() {
     let directory = tempfile::tempdir().unwrap();
     let database = TestDatabase::sqlite(directory.path());

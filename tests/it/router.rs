@@ -55,6 +55,7 @@ pub fn clone_url(up: &LocalFleet, name: &str) -> String {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn clones_are_routed_with_every_protocol() {
     on_engines("router_reads", |up| {
         let sources = up.sources();
@@ -143,6 +144,7 @@ fn fleet(directory: &Path, database_url: &str, more: &str) -> (TestFleet, PathBu
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn cached_reads_continue_during_database_outage() {
     let directory = tempfile::tempdir().expect("create directory");
     let Some(mut server) = PostgresServer::start(directory.path(), &[]) else {
@@ -202,6 +204,7 @@ fn peer_reports(url: &str) -> Vec<trued_db::serving::routing::PeerReport> {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn partitioned_router_triggers_no_repairs() {
     let isolate = ["unshare", "-n", "sh", "-c", "ip link set lo up && exec \"$@\"", "sh"];
     let possible = Command::new(isolate[0]).args(&isolate[1..]).arg("true").output();
@@ -273,6 +276,7 @@ fn partitioned_router_triggers_no_repairs() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn status_fails_while_the_only_router_is_dead() {
     let directory = tempfile::tempdir().expect("create directory");
     let engine = TestDatabase::sqlite(directory.path());

@@ -40,6 +40,7 @@ fn a_requested_scrub_heals_a_flipped_byte_without_a_scheduled_evaluation() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn rot_after_a_clean_check_fails_at_most_two_full_or_shallow_clones_and_heals() {
     let up = LocalFleet::quiet(&[]);
     for (name, option) in [("full", "--no-single-branch"), ("shallow", "--depth=1")] {

@@ -39,6 +39,7 @@ fn sighup_reports_settings_needing_restart() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn accept_and_sighup_loops_survive_panics() {
     let directory = tempfile::tempdir().expect("create directory");
     let dir = directory.path();

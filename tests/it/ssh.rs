@@ -169,6 +169,7 @@ fn ssh_admits_only_valid_keys_and_certificates_and_only_git_commands() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn libgit2_pushes_and_deletes_over_ssh() {
     let probe = "import pygit2; assert pygit2.features & pygit2.GIT_FEATURE_SSH";
     let found = Command::new(PYTHON).args(["-c", probe]).output();
@@ -221,6 +222,7 @@ fn assert_cancelled(fixture: &Fixture, script: &str, program: &str) {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn vanished_ssh_client_leaves_no_process() {
     if !require_openssh() {
         return;
@@ -292,6 +294,7 @@ impl FetchSession {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn agent_killed_between_negotiation_rounds_fails_no_ssh_fetch() {
     if !require_openssh() {
         return;
@@ -341,6 +344,7 @@ fn wait_for_fetch(fixture: &Fixture, before: &[usize]) -> usize {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn damaged_refs_fail_over_or_give_the_reason() {
     if !require_openssh() {
         return;

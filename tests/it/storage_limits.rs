@@ -60,6 +60,7 @@ fn fill(up: &LocalFleet) -> PathBuf {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn raising_the_limit_or_freeing_space_lifts_the_refusal() {
     on_engines("storage_limits", |up| {
         up.policy().install(&[(PATH, &limit("1MiB"))]);

@@ -16,6 +16,7 @@ use trued_testkit::source::small;
 use trued_testkit::{secs, wait_until};
 
 #[test]
+#[ignore = "runs with --full"]
 fn postgres_and_redis_use_tls_and_password_files() {
     let directory = tempfile::tempdir().expect("create directory");
     let dir = directory.path();
@@ -194,6 +195,7 @@ fn router_reloads_renewed_certificate() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn transaction_mode_pooler_is_rejected() {
     if Command::new("pgbouncer").arg("-V").output().is_err() {
         return trued_testkit::skip("pgbouncer is not installed");

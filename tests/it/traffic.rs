@@ -105,6 +105,7 @@ fn ran_git(record: &OperationRecord) -> bool {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn herd_of_identical_fetches_builds_one_pack_per_replica() {
     let fixture = Fixture::start(3, "");
     let rounds = if trued_testkit::is_full_run() { 4 } else { 2 };
@@ -180,6 +181,7 @@ fn cache_hits_start_no_process_and_are_never_stale_or_unauthorized() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn uncached_listings_start_no_process() {
     let fixture = Fixture::start(1, "[fetch_cache]\nmax_size = \"0\"\n");
     let source = &fixture.source;

@@ -58,6 +58,7 @@ fn in_sync(fleet: &TestFleet) -> usize {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn replicas_catch_up_and_maintenance_completes_without_a_failed_push() {
     let directory = tempfile::tempdir().unwrap();
     let engine = TestDatabase::sqlite(directory.path());

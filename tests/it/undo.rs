@@ -52,6 +52,7 @@ fn drop_unreachable(replica: &Path) {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn a_mirror_push_is_undone_after_a_repack_and_the_replacement_of_every_replica() {
     let up = LocalFleet::quiet(&["--fileservers", "6"]);
     up.policy().schedule(&["fileservers-evacuate", "replicas-match", "replicas-packed"], 5);
@@ -115,6 +116,7 @@ fn a_mirror_push_is_undone_after_a_repack_and_the_replacement_of_every_replica()
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn a_replica_that_missed_a_branch_gets_what_undo_needs_and_nothing_purged() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path();
@@ -215,6 +217,7 @@ fn the_log_marks_forced_updates_and_undo_refuses_moved_refs() {
 
 /// Follows "Undo a user's pushes across repositories" in the guide.
 #[test]
+#[ignore = "runs with --full"]
 fn one_users_pushes_are_listed_and_undone_across_repositories() {
     on_engines("undo_many", |up| {
         let source = small(&up.sources(), "source", 3);

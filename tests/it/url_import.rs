@@ -187,6 +187,7 @@ fn list_with_key(
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn interrupted_import_deletes_its_clone_and_stops_git() {
     let directory = tempfile::tempdir().unwrap();
     let root = directory.path();

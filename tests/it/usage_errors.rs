@@ -411,6 +411,7 @@ fn replication_factor_is_validated_locally() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn slow_start_reports_what_it_is_waiting_for() {
     let up = LocalFleet::idle(&[]);
     let roots = up.data().join("fileservers");
@@ -427,6 +428,7 @@ fn slow_start_reports_what_it_is_waiting_for() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn database_login_failure_is_reported_clearly() {
     let directory = tempfile::tempdir().expect("create directory");
     let Some(server) = PostgresServer::start(directory.path(), &[]) else {

@@ -245,6 +245,7 @@ fn assert_search_and_sorting_work(browser: &Browser, base: &str) {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn every_page_passes_browser_checks() {
     let Some(browser) = Browser::start() else {
         trued_testkit::skip("chromium and chromedriver are not on PATH");

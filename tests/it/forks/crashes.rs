@@ -55,6 +55,7 @@ fn a_crash_leaves_a_complete_fork_or_none() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn a_first_fork_finishes_after_its_client_has_given_up() {
     let directory = tempfile::tempdir().unwrap();
     let database = TestDatabase::sqlite(directory.path());
@@ -71,6 +72,7 @@ fn a_first_fork_finishes_after_its_client_has_given_up() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn a_crash_leaves_a_complete_import_or_none() {
     let directory = tempfile::tempdir().unwrap();
     let database = TestDatabase::sqlite(directory.path());

@@ -55,6 +55,7 @@ fn lfs_object(fleet: &TestFleet, id: &str) -> PathBuf {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn interrupted_creation_is_reported_until_one_command_settles_it() {
     if !lfs::require_git_lfs() {
         return;

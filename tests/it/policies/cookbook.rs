@@ -169,6 +169,7 @@ impl PolicyFleet {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn first_policy_works_as_the_guide_says() {
     let directory = tempfile::tempdir().unwrap();
     let database = TestDatabase::sqlite(directory.path());
@@ -185,6 +186,7 @@ fn first_policy_works_as_the_guide_says() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn residency_tier_and_load_recipes_converge() {
     let directory = tempfile::tempdir().unwrap();
     let database = TestDatabase::sqlite(directory.path());
@@ -220,6 +222,7 @@ fn residency_tier_and_load_recipes_converge() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn expiry_notification_and_window_recipes_converge() {
     let directory = tempfile::tempdir().unwrap();
     let database = preferred_database(directory.path(), "housekeeping_policies");
@@ -275,6 +278,7 @@ fn expiry_notification_and_window_recipes_converge() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn six_recipes_converge_together_in_three_zones() {
     let directory = tempfile::tempdir().unwrap();
     let database = preferred_database(directory.path(), "combined_policies");
@@ -335,6 +339,7 @@ fn six_recipes_converge_together_in_three_zones() {
 
 // The traffic tables keep only each fileserver's 20 busiest repositories.
 #[test]
+#[ignore = "runs with --full"]
 fn every_repository_that_is_read_has_a_time_of_use() {
     let directory = tempfile::tempdir().unwrap();
     let database = TestDatabase::sqlite(directory.path());

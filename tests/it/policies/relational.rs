@@ -138,6 +138,7 @@ fn crowded_fleet(directory: &Path, url: &str) -> PolicyFleet {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn relational_recipes_converge_and_hold() {
     let directory = tempfile::tempdir().unwrap();
     let database = preferred_database(directory.path(), "relational_policies");

@@ -23,6 +23,7 @@ fn propose(browser: &Browser, keys: &str, name: &str) {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn goal_can_be_written_with_the_keyboard() {
     let Some(browser) = Browser::start() else {
         trued_testkit::skip("chromium and chromedriver are not on PATH");

@@ -173,6 +173,7 @@ fn dashboards_and_alerts_use_existing_metrics() {
     }
 }
 
+// Runs in CI.
 #[test]
 #[ignore = "needs promtool"]
 fn promtool_accepts_metrics_alerts_and_queries() {

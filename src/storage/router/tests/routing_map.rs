@@ -188,6 +188,7 @@ on_each_engine! {
         tokio::time::timeout(TIMEOUT, frozen).await.unwrap();
     }
 
+    // Runs in CI.
     #[ignore = "needs Redis"]
     async fn no_route_outlives_the_recording_of_a_replica_that_is_ahead(scratch) {
         let Some(redis) = Redis::start() else { return };
@@ -271,6 +272,7 @@ on_each_engine! {
     }
 }
 
+// Runs in CI.
 #[tokio::test]
 #[ignore = "needs Redis"]
 async fn acknowledgements_wait_for_a_replica_that_left_earlier() {

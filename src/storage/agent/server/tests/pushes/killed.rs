@@ -401,6 +401,7 @@ async fn commit_is_synced_before_response() {
     assert!(find_after(&trace, pointed, &["fsync(", "7.git>"]) < version);
 }
 
+// Runs in CI.
 #[tokio::test]
 #[ignore = "needs strace"]
 async fn batch_uses_one_transaction_and_is_synced_before_response() {
