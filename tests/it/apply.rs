@@ -74,6 +74,7 @@ fn wait_covers_follow_on_copies_and_ignores_other_findings() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn wait_for_a_strict_rule_ends_after_the_forbidden_copy_is_purged() {
     let up = fleet_with_site();
     let fileserver = up.replicas("site").remove(0).fileserver;
@@ -105,7 +106,6 @@ fn blocked_change_needs_an_acceptance_and_fails_its_wait() {
 }
 
 #[test]
-#[ignore = "runs with --full"]
 fn wait_keeps_the_pace_of_a_batch_and_fails_on_a_blocked_notification() {
     let up = fleet_with_site();
     let notifying = REPORT_GOAL.replace("--\n", "-- repair: notify\n");

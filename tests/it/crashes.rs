@@ -9,6 +9,7 @@ use trued_testkit::up::{LocalFleet, agent_pid, find_agent};
 use trued_testkit::{scaled_timeout, secs, wait_until};
 
 #[test]
+#[ignore = "runs with --full"]
 fn dead_fileserver_is_replaced_after_grace_period() {
     let mut up = LocalFleet::quiet(&["--grace", "20s", "--no-respawn"]);
     // The goals that re-replicate must also be evaluated during the grace period.

@@ -481,6 +481,7 @@ fn empty_disk_is_rebuilt_only_after_confirmation() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn evacuation_and_loss_go_as_planned_and_the_lost_fileserver_can_be_retired() {
     let mut up = LocalFleet::quiet(&["--fileservers", "5", "--no-respawn", "--grace", "1h"]);
     import_repositories(&up);
@@ -552,6 +553,7 @@ fn removed_repository_survives_evacuation_and_loss_of_its_fileservers() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn ok_to_stop_protects_quorum_and_quiesce_waits() {
     let up = LocalFleet::quiet(&["--fileservers", "4"]);
     import_repositories(&up);

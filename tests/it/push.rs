@@ -56,6 +56,7 @@ pub fn identical_refs(replicas: &[ReplicaInfo], at_least: usize) -> Result<Strin
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn healthy_fleet_serves_pushes() {
     on_engines("router_pushes", |up| {
         pushes_reach_every_replica(up);

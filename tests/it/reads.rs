@@ -51,13 +51,11 @@ fn response(mut stream: TcpStream) -> String {
 }
 
 #[test]
-#[ignore = "runs with --full"]
 fn healthy_fleet_serves_unusual_reads() {
     let up = LocalFleet::quiet(&[]);
     // This comes first, because it counts the fleet's reads.
     bad_requests_get_gits_reason_and_do_not_affect_the_fleet(&up);
     archives_contain_repository_files_only(&up);
-    a_client_that_pauses_receives_the_whole_pack(&up);
 }
 
 fn bad_requests_get_gits_reason_and_do_not_affect_the_fleet(up: &LocalFleet) {
@@ -194,7 +192,10 @@ fn damaged_refs_fail_over_until_no_valid_replica_remains() {
     }
 }
 
-fn a_client_that_pauses_receives_the_whole_pack(up: &LocalFleet) {
+#[test]
+#[ignore = "runs with --full"]
+fn a_client_that_pauses_receives_the_whole_pack() {
+    let up = &LocalFleet::quiet(&[]);
     let source = heavy(&up.sources(), "large", 30 << 20);
     let request =
         packets(&format!("want {} side-band-64k|0000|done", git(&source, &["rev-parse", "main"])));

@@ -28,6 +28,7 @@ fn wait_for_text(path: &Path, text: &str) {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn label_change_writes_a_small_record_to_the_store_that_a_rebuild_uses() {
     let store = tempfile::tempdir().unwrap();
     let mut up = LocalFleet::idle(&["--fileservers", "3", "--schedule", "0 0 0 1 1 *"]);

@@ -40,6 +40,7 @@ fn change(name: &str, old: Option<&str>, new: Option<&str>) -> Value {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn api_writes_refs_like_a_push() {
     on_engines("references", |up| {
         api_updates_head_and_refs_on_all_replicas(up);

@@ -144,6 +144,7 @@ fn destroyed_repository_and_fork_heal_from_current_backups_without_unreachable_o
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn object_that_every_replica_has_lost_comes_from_an_older_backup() {
     let site = Site::start();
     let paths = site.paths("site");

@@ -47,6 +47,7 @@ fn bytes_read(pid: i32) -> u64 {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn transfer_resumes_after_worker_and_agent_crashes() {
     let directory = tempfile::tempdir().expect("create directory");
     let (_engine, mut fleet) = fleet(directory.path(), 4, "5MiB");

@@ -229,6 +229,7 @@ SELECT p.repository_id, p.fileserver_id
 ";
 
 #[test]
+#[ignore = "runs with --full"]
 fn initial_labels_obey_a_strict_rule_and_later_changes_announce_a_move() {
     let directory = tempfile::tempdir().unwrap();
     let database = TestDatabase::sqlite(directory.path());
