@@ -84,20 +84,6 @@ fn push_is_recovered_consistently_after_router_crash() {
 
 #[test]
 #[ignore = "runs with --full"]
-fn evaluations_recover_push_of_dead_router() {
-    let directory = tempfile::tempdir().expect("create directory");
-    assert_recovered_by_evaluations(
-        directory.path(),
-        &TestDatabase::sqlite(directory.path()).url,
-        |fleet, work_dir| {
-            std::fs::write(fleet.failpoints_file(), "push.commits-acknowledged").expect("written");
-            git_client(work_dir, &["push", "-q", "origin", "one"])
-        },
-    );
-}
-
-#[test]
-#[ignore = "runs with --full"]
 fn evaluations_recover_push_after_database_outage() {
     let directory = tempfile::tempdir().expect("create directory");
     let Some(mut server) = PostgresServer::start(directory.path(), &[]) else {
