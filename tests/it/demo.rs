@@ -23,17 +23,23 @@ fn assert_heals_and_cleans_up(demo: &mut Command, directory: &Path) {
 
 #[test]
 fn demo_heals_a_replica_and_cleans_up() {
-    run_in_checkout(&[]);
+    run_in_checkout(&[], &[]);
 }
 
 #[test]
 #[ignore = "runs with --full"]
 fn demo_runs_in_a_shallow_clone() {
-    run_in_checkout(&["--depth=1"]);
+    run_in_checkout(&["--depth=1"], &[]);
 }
 
-/// Runs the demo in a small checkout, which is cloned with `options`.
-fn run_in_checkout(options: &[&str]) {
+#[test]
+#[ignore = "runs with --full"]
+fn demo_runs_on_a_given_repository() {
+    run_in_checkout(&["--depth=1"], &["source"]);
+}
+
+/// Runs the demo with `arguments` in a small checkout, which is cloned with `options`.
+fn run_in_checkout(options: &[&str], arguments: &[&str]) {
     let directory = tempfile::tempdir().expect("create directory");
     let url = format!("file://{}", small(directory.path(), "source", 2).display());
     git(directory.path(), &[&["clone", "-q"], options, &[&url, "checkout"]].concat());
@@ -47,5 +53,6 @@ fn run_in_checkout(options: &[&str]) {
         std::os::unix::fs::symlink(Path::new(SCRIPTS).join(name), scripts.join(name))
             .expect("create link");
     }
-    assert_heals_and_cleans_up(&mut Command::new(scripts.join("demo")), directory.path());
+    let mut demo = Command::new(scripts.join("demo"));
+    assert_heals_and_cleans_up(demo.args(arguments).current_dir(&directory), directory.path());
 }
