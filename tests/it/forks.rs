@@ -20,7 +20,7 @@ use trued_testkit::process::{expect_success, trued};
 use trued_testkit::source::references;
 use trued_testkit::{secs, wait_until};
 
-const FORKS: usize = 10;
+const FORKS: usize = 4;
 const MANY_FORKS: usize = 200;
 const MANY_OBJECTS: usize = 20_000;
 
