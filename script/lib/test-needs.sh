@@ -1,7 +1,7 @@
 # What each tier of `script/test` needs. Source this file after needs.sh.
 # shellcheck shell=bash
 
-# Usage: provide_for_tests default|all|full. Installs what it can. Tests report what stays missing.
+# Usage: provide_for_tests default|ci|all|full. Installs what it can. Tests report what stays missing.
 provide_for_tests() {
     local tier=$1 missing=()
     want openssl openssl
@@ -9,17 +9,19 @@ provide_for_tests() {
     if [ -z "${TRUED_TEST_POSTGRES_URL:-}" ] || [ "$tier" != default ]; then
         postgres_programs >/dev/null || missing+=(postgresql)
     fi
-    if [ "$tier" != default ]; then want_for_all; fi
+    if [ "$tier" != default ]; then want_for_ci; fi
+    if [[ $tier == all || $tier == full ]]; then want_for_ignored; fi
     if [ "$tier" = full ]; then want_for_full; fi
     [ "${#missing[@]}" -eq 0 ] || install_packages "${missing[@]}" || say "continuing without them"
     [ "$tier" != default ] || return 0
-    hash openssl pgrep python3 script ${TRUED_TEST_POSTGRES_URL:+psql} || die "--$tier needs these programs"
+    hash openssl pgrep python3 script ${TRUED_TEST_POSTGRES_URL:+psql} || die "the end-to-end tests need these programs"
 
     # Independent clients of Git and of the content API, pinned to keep results reproducible.
     local common=(urllib3==2.8.1 typing_extensions==4.16.0)
     local validator=jsonschema_rs==0.60.3
-    from_pypi dulwich==1.2.22 "${common[@]}"
     from_pypi PyGithub==2.11.0 PyJWT==2.15.1 cryptography==51.0.1 requests==2.34.2 "${common[@]}"
+    [ "$tier" != ci ] || return 0
+    from_pypi dulwich==1.2.22 "${common[@]}"
     # githubkit allows hishel 2.0.0, but cannot import it.
     from_pypi githubkit==0.16.1 githubkit-schemas==26.10.21 githubkit-schemas-2026-03-10==26.10.21 \
         hishel==1.4.0 httpx==0.29.0 pydantic==2.14.4 "${common[@]}"
@@ -42,22 +44,25 @@ provide_for_tests() {
     from_conda mdbook mdbook=0.5.2
 }
 
-want_for_all() {
+want_for_ci() {
     want chromium chromium
     want chromedriver chromium-driver
     want curl curl
     want faketime faketime
     want git-lfs git-lfs
     want ip iproute2
-    want pgbouncer pgbouncer
     want pgrep procps
     want promtool prometheus
     want redis-server redis-server
     want script bsdutils
     want ssh openssh-client
     want strace strace
-    want systemd-analyze systemd
     python3 -m pip --version >/dev/null 2>&1 || missing+=(python3-pip)
+}
+
+want_for_ignored() {
+    want pgbouncer pgbouncer
+    want systemd-analyze systemd
     /usr/bin/python3 -c 'import pygit2' 2>/dev/null || missing+=(python3-pygit2)
     # Debian 12's Node.js is too old for Octokit.
     grep -qs '^12\.' /etc/debian_version || want npm nodejs npm
