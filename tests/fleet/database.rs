@@ -32,7 +32,9 @@ impl FleetDatabase {
         let listen = format!("listen_addresses=127.0.0.1,{}", network.hub());
         let listen =
             if network.is_isolated() { listen } else { "listen_addresses=127.0.0.1".to_owned() };
-        let server = PostgresServer::start(directory, &[&listen])?;
+        // A shutdown waits this long for a client that connects and then falls silent, as a
+        // suspended or partitioned component does. The default outlasts the test's patience.
+        let server = PostgresServer::start(directory, &[&listen, "authentication_timeout=5s"])?;
         let access = "host all all 127.0.0.1/32 trust\nhost all all 10.0.0.0/24 trust\n";
         server.write("pg_hba.conf", access);
         server.query("postgres", "SELECT pg_reload_conf()");
