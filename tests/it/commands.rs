@@ -271,6 +271,7 @@ fn slow_finding(up: &LocalFleet) -> String {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn every_command_has_documented_json_and_exit_code() {
     let config = tempfile::NamedTempFile::new().expect("create file");
     std::fs::write(&config, PROGRAMS).expect("written");

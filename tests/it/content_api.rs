@@ -84,13 +84,20 @@ fn forks_reveal_only_what_their_refs_reach() {
     let mut fixture = Fixture::start(1, "");
     fixture.step("forks", "nothing_leaks");
     fixture.step("forks", "forking_needs_both_rights");
-    fixture.step("pages", "every_client_gets_whole_lists");
-    fixture.step("forks", "the_hook_checks_a_fork");
-    fixture.step("forks", "writes_leave_shared_files_alone");
     if require_git_lfs() {
         fixture.step("forks", "only_reachable_lfs_objects_come_along");
         fixture.step("attributes", "lfs_files_come_from_their_own_repository");
     }
+    fixture.finish();
+}
+
+#[test]
+#[ignore = "runs with --full"]
+fn lists_are_whole_and_forks_are_written_like_other_repositories() {
+    let mut fixture = Fixture::start(1, "");
+    fixture.step("pages", "every_client_gets_whole_lists");
+    fixture.step("forks", "the_hook_checks_a_fork");
+    fixture.step("forks", "writes_leave_shared_files_alone");
     fixture.finish();
 }
 

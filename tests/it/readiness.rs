@@ -29,6 +29,7 @@ fn restart(fleet: &mut TestFleet, number: usize, clients: &Clients) -> u16 {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn no_client_fails_during_a_restart_gated_on_readiness() {
     let directory = tempfile::tempdir().unwrap();
     let root = directory.path();
