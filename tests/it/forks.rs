@@ -44,12 +44,12 @@ fn forks_share_a_base_through_repacks_corruption_and_the_loss_of_their_parent() 
     repack(&family);
     scrub(&family);
     assert_eq!(family.bases(), Ok(bases), "the shared files or their times have changed");
-    family.assert_intact(FORKS);
+    family.assert_intact();
 
     heal_a_flipped_bit(&mut family);
     purge_the_parent(&family);
     lose_and_evacuate_fileservers(&mut family);
-    family.assert_intact(FORKS + 1);
+    family.assert_intact();
     restore_without_the_parent(&mut family);
 }
 
@@ -95,8 +95,7 @@ fn many_forks_of_a_long_history_use_one_base_per_fileserver() {
     push_small_commits(&mut family);
     repack(&family);
     assert_eq!(family.bases(), Ok(bases), "the shared files or their times have changed");
-    // Each full check reads the same base again, so a few show as much as all.
-    family.assert_intact(FORKS);
+    family.assert_intact();
 }
 
 /// Returns each fileserver's base as it was when the first fork linked it.
@@ -164,7 +163,7 @@ fn heal_a_flipped_bit(family: &mut Family) {
     let after = family.bases().unwrap();
     assert!(!after[0].has_inode(inode), "the corrupt base was linked again");
     assert_eq!(after[1..], before[1..], "the intact bases were replaced");
-    family.assert_intact(FORKS + 1);
+    family.assert_intact();
 }
 
 /// Keeps the pack's size and modification time.

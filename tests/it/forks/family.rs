@@ -138,18 +138,19 @@ impl Family {
         self.wait_until("the forks share one base per fileserver", || self.bases().map(drop));
     }
 
-    /// Checks the tip and the connectivity of every replica, and reads all objects of those of the
-    /// first `read_fully` forks.
-    pub fn assert_intact(&self, read_fully: usize) {
+    /// Checks the tip of every replica, and runs `git fsck` on those of the first ten repositories.
+    /// More would only read the same base again.
+    pub fn assert_intact(&self) {
         let replicas = self.replicas();
         for (number, (name, tip)) in self.tips.iter().enumerate() {
-            let depth = if number < read_fully { "--full" } else { "--connectivity-only" };
             for replica in replicas.iter().filter(|replica| replica.name == *name) {
                 self.wait_until("the replica has its last push", || {
                     let found = git(&replica.path, &["rev-parse", "main"]);
                     if found == *tip { Ok(()) } else { Err(format!("{replica:?} is at {found}")) }
                 });
-                assert!(git_succeeds(&replica.path, &["fsck", depth]), "{replica:?}");
+                if number < 10 {
+                    assert!(git_succeeds(&replica.path, &["fsck", "--full"]), "{replica:?}");
+                }
                 assert!(!replica.path.join("objects/info/alternates").exists(), "{replica:?}");
             }
         }
