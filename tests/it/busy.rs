@@ -317,7 +317,10 @@ fn no_push_is_lost_during_moves_removals_and_crashes() {
         // A removal is too quick to observe, so use a failpoint to exit the worker after the intent
         // is recorded.
         std::fs::write(fleet.failpoints_file(), "removal.marked").expect("written");
-        fleet.run_ok(&["repo", "set", "r0", "--replicas", "3"]);
+        wait_until("the factor is lowered between two pushes", secs(60), || {
+            let output = fleet.run(&["repo", "set", "r0", "--replicas", "3"]);
+            if output.status.success() { Ok(()) } else { Err(output_text(&output)) }
+        });
         wait_until("the worker exits during a removal", secs(240), || {
             if fleet.workers[0].has_exited() { Ok(()) } else { Err(fleet.logs()) }
         });
