@@ -121,7 +121,7 @@ cargo_test() {
     cargo test --no-fail-fast "$@" --quiet | tee "$log" || code=$?
     grep -a -- '--- FAILED$' "$log" || true
     [ "$code" -eq 0 ] || return "$code"
-    grep -aqE '^test result: ok. [1-9]|: test$' "$log" || die "no test ran. Check the filter, or add --all"
+    grep -aqE '^test result: ok. [1-9]|: test$' "$log" || die "no test ran. Check the filter; some tests need --all"
 }
 
 # Usage: skip CHECK REASON. Records a skip as the tests do.
