@@ -229,6 +229,10 @@ pub struct AdmissionStatus {
     pub capacity_percent: i64,
 }
 
+/// Factor by which clients can slow background work at most. A larger one would let a busy
+/// fileserver's backups and repacks fall behind its pushes.
+pub const MAX_BACKGROUND_SLOWDOWN: u32 = 4;
+
 /// The counters and gauges of an agent's traffic. Counters restart at zero with the agent.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TrafficStatus {
@@ -242,9 +246,9 @@ pub struct TrafficStatus {
     pub cache_bytes: ByteSize,
     /// Current state of admission control.
     pub admission: AdmissionStatus,
-    /// Size of the window of background work. At 100, nothing waits.
+    /// Share of the time that clients leave to background work. At 100, nothing pauses.
     #[serde(default)]
-    pub window_percent: i64,
+    pub background_percent: i64,
 }
 
 /// Sums over a set of [`OperationRecord`]s.

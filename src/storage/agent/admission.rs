@@ -108,6 +108,10 @@ impl Admission {
         self.settings.mode
     }
 
+    pub(super) fn cpus(&self) -> u32 {
+        self.state.lock().ledger.machine.cpus
+    }
+
     /// Registers a request that is about to start git.
     pub(super) fn ticket(
         self: &Arc<Self>,

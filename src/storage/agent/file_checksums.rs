@@ -19,7 +19,7 @@ use trued_runtime::blocking;
 
 use crate::errors::corrupt_error;
 use crate::inventory::FileIdentity;
-use crate::window::Pace;
+use crate::pace::Pace;
 
 /// Files whose CRC is remembered. Others are hashed again.
 const MAX_REMEMBERED: usize = 100_000;
@@ -124,7 +124,7 @@ impl<D: Digest + Send + 'static> FileReader<D> {
         self.crc.reset();
         for start in (0..self.length).step_by(STEP_SIZE) {
             let end = self.length.min(start + STEP_SIZE);
-            pace.add_bytes(end - start).await;
+            pace.pause().await;
             let step = blocking::run(move || self.read(start, end).map(|()| self));
             self = step.await.map_err(io::Error::other)??;
         }

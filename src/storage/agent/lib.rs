@@ -28,6 +28,7 @@ mod fetch_cache;
 mod inventory;
 mod operation;
 mod operation_log;
+mod pace;
 mod pack_checker;
 mod paused_git;
 mod peer_connector;
@@ -48,7 +49,6 @@ mod store;
 pub(crate) mod testing;
 mod trusted_keys;
 mod upload_pack;
-mod window;
 
 pub use inventory::fingerprint::metadata_digest;
 pub use pack_checker::{PackCheckerMode, run_pack_checker_if_requested};
@@ -364,7 +364,8 @@ fn build_state(
 ) -> Arc<AgentState> {
     let store = Arc::new(store);
     let tasks = Shutdown::new();
-    let operation_log = OperationLog::new(Arc::clone(&store.window));
+    let client_load = pace::ClientLoad::new(admission.cpus());
+    let operation_log = OperationLog::new(Arc::clone(&client_load));
     let read_server = ReadServer::new(
         Arc::clone(&store),
         tasks.clone(),
@@ -385,9 +386,10 @@ fn build_state(
         reads: read_server,
         admission,
         operation_log,
+        client_load,
         tasks,
-        transfer_permits: window::TransferPermits::new(MAX_TRANSFERS),
-        copy_permits: window::TransferPermits::new(MAX_TRANSFERS),
+        transfer_permits: pace::TransferPermits::new(MAX_TRANSFERS),
+        copy_permits: pace::TransferPermits::new(MAX_TRANSFERS),
         small_copies: storage::SmallCopies::default(),
         check_permits: Arc::new(Semaphore::new(MAX_CHECKS)),
         peer_read_permits: Arc::new(Semaphore::new(settings.max_concurrent_reads)),

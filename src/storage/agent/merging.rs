@@ -10,7 +10,6 @@ use trued_model::wire::RpcErrorCode;
 use crate::state::AgentState;
 use crate::storage;
 use crate::store::OperationContext;
-use crate::window::SMALL_JOB;
 
 /// Idle replicas that wait for a merge. The scan reports any others again.
 const MAX_QUEUED: usize = 1_000;
@@ -32,7 +31,7 @@ pub(crate) fn spawn_for_idle(agent: &Arc<AgentState>) -> mpsc::Sender<Repository
         async move {
             let mut queue = queue.lock().await;
             while let Some(Some(id)) = stop.run_until_cancelled(queue.recv()).await {
-                agent.store.window.background().pause(SMALL_JOB).await;
+                agent.client_load.background().pause().await;
                 merge(&agent, id, &stop).await;
             }
         }

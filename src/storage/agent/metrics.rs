@@ -19,8 +19,8 @@ trued_runtime::metrics! {
         git_processes: Gauge[],
         #[metric("agent_saturated", "1 while a limit delays clients")]
         saturated: Gauge[],
-        #[metric("agent_background_window_ratio", "Below 1 while background work is paced")]
-        background_window: FloatGauge[],
+        #[metric("agent_background_share_ratio", "Share of the time that clients leave to background work, at least 0.25")]
+        background_share: FloatGauge[],
     }
 }
 
@@ -38,7 +38,7 @@ impl AgentMetrics {
         self.disk_free.with([]).set(status.disk_free.as_i64());
         self.git_processes.with([]).set(status.processes);
         self.saturated.with([]).set(i64::from(status.saturation.is_some()));
-        let percent = i32::try_from(status.traffic.window_percent).unwrap_or(0);
-        self.background_window.with([]).set(f64::from(percent) / 100.0);
+        let percent = i32::try_from(status.traffic.background_percent).unwrap_or(0);
+        self.background_share.with([]).set(f64::from(percent) / 100.0);
     }
 }

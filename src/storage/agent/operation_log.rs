@@ -31,9 +31,9 @@ use counters::TrafficCounters;
 use files::LogFiles;
 use minutes::RecentMinutes;
 
+use crate::pace::{ClientLoad, PERIOD};
 use crate::space::SpaceTracker;
 use crate::store::ReplicaStore;
-use crate::window::Window;
 
 /// Interval between writes to the files.
 const FLUSH_INTERVAL: Duration = Duration::from_millis(500);
@@ -50,7 +50,7 @@ pub(super) struct OperationLog {
     dropped: AtomicUsize,
     /// CPU time of all finished operations, in microseconds.
     cpu_micros: AtomicU64,
-    window: Arc<Window>,
+    client_load: Arc<ClientLoad>,
 }
 
 /// The record of a running operation. It is logged when the last holder drops it.
@@ -63,8 +63,8 @@ pub(super) struct PendingOperation {
 }
 
 impl OperationLog {
-    pub(super) fn new(window: Arc<Window>) -> Arc<Self> {
-        Arc::new(Self { window, ..Self::default() })
+    pub(super) fn new(client_load: Arc<ClientLoad>) -> Arc<Self> {
+        Arc::new(Self { client_load, ..Self::default() })
     }
 
     /// Starts a record, whose outcome is `abandoned` until it is set.
@@ -211,6 +211,7 @@ impl PendingOperation {
     pub(super) fn record_usage(&self, usage: ResourceUsage) {
         self.update(|record| record.peak_memory_bytes = record.peak_memory_bytes.max(usage.memory));
         let mut cpu = self.cpu.lock();
+        self.log.client_load.charge(usage.cpu.saturating_sub(*cpu), trued_runtime::clock::now());
         *cpu = usage.cpu.max(*cpu);
     }
 }
@@ -218,7 +219,10 @@ impl PendingOperation {
 impl Drop for PendingOperation {
     fn drop(&mut self) {
         let duration = self.started.elapsed();
-        self.log.window.observe(self.record.get_mut(), duration);
+        // Git's CPU time, which is charged already, omits the disk and the agent's own work. The
+        // duration includes both, but a long request mostly waits for its client.
+        let uncharged = duration.min(PERIOD).saturating_sub(*self.cpu.get_mut());
+        self.log.client_load.charge(uncharged, trued_runtime::clock::now());
         let duration_ms = Millis::from(duration);
         let cpu_ms = self.log.cpu_millis(*self.cpu.get_mut());
         self.log.append(OperationRecord { duration_ms, cpu_ms, ..self.record.get_mut().clone() });

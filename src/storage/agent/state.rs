@@ -5,13 +5,13 @@ use crate::auth::Authorizer;
 use crate::description::DescriptionFile;
 use crate::fencing::EpochRegistry;
 use crate::operation_log::OperationLog;
+use crate::pace::{ClientLoad, TransferPermits};
 use crate::push_sessions::PushSessions;
 use crate::readiness::Readiness;
 use crate::status::{ServerStatus, StatusMonitor};
 use crate::storage::SmallCopies;
 use crate::store::ReplicaStore;
 use crate::upload_pack::ReadServer;
-use crate::window::TransferPermits;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use tokio::sync::Semaphore;
@@ -33,6 +33,7 @@ pub(crate) struct AgentState {
     pub(crate) reads: Arc<ReadServer>,
     pub(crate) admission: Arc<Admission>,
     pub(crate) operation_log: Arc<OperationLog>,
+    pub(crate) client_load: Arc<ClientLoad>,
     /// Tracks tasks that outlive their request.
     pub(crate) tasks: Shutdown,
     /// Limits concurrent resyncs, imports, verifications and repacks.
@@ -66,7 +67,7 @@ impl AgentState {
             dropped_records: self.operation_log.dropped(),
             cache_bytes: self.store.cache.size(),
             admission: self.admission.status(),
-            window_percent: self.store.window.percent(),
+            background_percent: self.client_load.background_percent(trued_runtime::clock::now()),
             ..self.operation_log.counters.snapshot()
         };
         let saturation = fair_share::saturation(&limits)

@@ -13,13 +13,13 @@ use crate::fetch_cache::{FetchCache, Scope};
 use crate::file_checksums::FileChecksums;
 use crate::inventory::{ChangedFiles, Fingerprint, Inventory, TrackedChange};
 use crate::layout::RootLayout;
+use crate::pace::Pace;
 use crate::pack_checker::{PackChecker, PackCheckerMode};
 use crate::peer_connector::PeerConnector;
 use crate::pins::PackPins;
 use crate::ref_cache::RefCache;
 use crate::shared_syncs::SharedSyncs;
 use crate::space::{Reservation, SpaceTracker};
-use crate::window::{Pace, WAITING, Window};
 use check_budget::CheckBudget;
 use check_queue::CheckQueue;
 use pack_counts::PackCounts;
@@ -30,8 +30,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
+use trued_git::Git;
 use trued_git::io_error::is_transient;
-use trued_git::{Git, RUN_SLICE};
 use trued_model::ByteSize;
 use trued_model::checksum::ChecksumKey;
 use trued_model::grant::{Credentials, Endpoint};
@@ -84,7 +84,6 @@ pub struct ReplicaStore {
     pub(super) merge_permits: Semaphore,
     /// Bandwidth limit shared by all transfers.
     pub(super) bandwidth: Arc<BandwidthLimiter>,
-    pub(super) window: Arc<Window>,
     /// Severities of fsck messages for pushed objects, in git's syntax. Empty means git's defaults.
     pub(super) fsck: String,
 }
@@ -139,7 +138,6 @@ impl ReplicaStore {
             pack_counts: PackCounts::default(),
             merge_permits: Semaphore::new(MAX_MERGES as usize),
             bandwidth: Arc::new(BandwidthLimiter::new(0)),
-            window: Arc::default(),
             fsck: String::new(),
         })
     }
@@ -251,7 +249,7 @@ pub struct OperationContext {
 }
 
 impl OperationContext {
-    /// Returns a context whose work bypasses the window.
+    /// Returns a context whose work never pauses for clients.
     pub(super) fn new(
         cancel: CancellationToken,
         progress: Arc<dyn Fn(OperationProgress) + Send + Sync>,
@@ -261,10 +259,8 @@ impl OperationContext {
 
     /// Waits between two slices of a throttled git process.
     pub(super) async fn pause_git(&self, phase: &str, run_time: Duration) {
-        let seconds = run_time.as_secs_f64();
-        self.report(format!("{phase}: {seconds:.1} s, {WAITING}"));
-        self.pace.pause(RUN_SLICE).await;
-        self.report(format!("{phase}: {seconds:.1} s"));
+        self.report(format!("{phase}: {:.1} s", run_time.as_secs_f64()));
+        self.pace.pause().await;
     }
 
     /// Reports a phase that has no byte count.

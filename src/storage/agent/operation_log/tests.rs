@@ -3,7 +3,9 @@
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
+use trued_git::ResourceUsage;
 use trued_model::client::Client;
 use trued_model::id::RepositoryId;
 use trued_model::traffic::{Account, Operation, OperationRecord};
@@ -143,13 +145,23 @@ fn minute_follows_database_clock_and_then_stays_fixed() {
 #[test]
 fn fractions_of_a_millisecond_add_up() {
     let (log, _) = log_with_files(Path::new("unused"), 0);
-    let usage = trued_git::ResourceUsage {
-        cpu: std::time::Duration::from_micros(1_400),
-        memory: ByteSize::new(0),
-    };
+    let usage = ResourceUsage { cpu: Duration::from_micros(1_400), memory: ByteSize::new(0) };
     for _ in 0..100 {
         log.begin(RepositoryId(1), &Client::default(), Operation::List).record_usage(usage);
     }
     let records = log.unwritten.lock().take().unwrap();
     assert_eq!(records.iter().map(|record| record.cpu_ms.0).sum::<i64>(), 140);
+}
+
+#[tokio::test(start_paused = true)]
+async fn request_is_charged_for_its_work_and_not_for_a_slow_client() {
+    let millis = Duration::from_millis;
+    for (duration, cpu, charged) in [(30, 10, 30), (60_000, 10, 400), (60_000, 900, 900)] {
+        let log = OperationLog::new(Arc::default());
+        let request = log.begin(RepositoryId(1), &Client::default(), Operation::List);
+        request.record_usage(ResourceUsage { cpu: millis(cpu), memory: ByteSize::ZERO });
+        tokio::time::advance(millis(duration)).await;
+        drop(request);
+        assert_eq!(log.client_load.charged(), millis(charged));
+    }
 }

@@ -184,7 +184,7 @@ async fn serve_request(
     let body =
         run_git(agent, id, headers, GitReadRequest::Service { request, encoding }, options).await?;
     let body =
-        if is_repair { throttled(agent, agent.store.window.pace_for(grant), body) } else { body };
+        if is_repair { throttled(agent, agent.client_load.pace_for(grant), body) } else { body };
     Ok(git_response(service.result_type(), body))
 }
 

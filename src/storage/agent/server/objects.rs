@@ -23,9 +23,9 @@ use super::acquire_permit;
 use super::handler::Authorized;
 use super::shares::acquire_for_client;
 use crate::inventory::Inventory;
+use crate::pace::Pace;
 use crate::state::AgentState;
 use crate::storage;
-use crate::window::Pace;
 
 /// Interval at which a pin is renewed during a transfer. The pin lasts fifteen times as long.
 const PIN_RENEWAL_INTERVAL: Duration = Duration::from_mins(1);
@@ -98,8 +98,7 @@ pub(super) async fn small_replica(
     call: Authorized<calls::ReadSmallReplica>,
 ) -> Result<Response, RpcError> {
     let id = call.repository()?;
-    // Every new replica begins with this call, whatever its size.
-    agent.store.window.pace_for(&call.verified.grant).start_copy().await;
+    agent.client_load.pace_for(&call.verified.grant).pause().await;
     let replica = agent.small_copies.read(&agent.store, id).await?;
     failpoint("copy.source-read");
     Ok(replica.into_response())
@@ -149,7 +148,7 @@ pub(super) async fn file(
     file.seek(SeekFrom::Start(start)).await.map_err(|error| {
         RpcError::new(RpcErrorCode::Failed, format!("cannot read {path}: {error}"))
     })?;
-    let pace = agent.store.window.pace_for(&call.verified.grant);
+    let pace = agent.client_load.pace_for(&call.verified.grant);
     let body = throttled(&agent, pace, file_body(&agent.store.inventory, id, file.take(length)));
     let expires_at = call.verified.grant.expires_at;
     let body = renewing_pin(body, expires_at, trued_runtime::clock::now, move |now| {
@@ -203,7 +202,7 @@ fn renewing_pin(
     }))
 }
 
-/// Applies the window and the shared transfer bandwidth limit to a body.
+/// Applies the pace and the shared transfer bandwidth limit to a body.
 pub(super) fn throttled(agent: &AgentState, pace: Pace, body: Body) -> Body {
     let bandwidth = Arc::clone(&agent.store.bandwidth);
     Body::from_stream(body.into_data_stream().then(move |chunk| {
@@ -211,7 +210,7 @@ pub(super) fn throttled(agent: &AgentState, pace: Pace, body: Body) -> Body {
         let pace = pace.clone();
         async move {
             if let Ok(bytes) = &chunk {
-                pace.add_bytes(bytes.len()).await;
+                pace.pause().await;
                 bandwidth.acquire(bytes.len()).await;
             }
             chunk

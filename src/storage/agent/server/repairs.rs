@@ -28,9 +28,9 @@ use crate::fencing::WriteGuard;
 use crate::inventory::fingerprint::is_permanent;
 use crate::inventory::{ActivityGuard, Fingerprint};
 use crate::operation::{self, ProgressStream};
+use crate::pace::Pace;
 use crate::state::AgentState;
 use crate::store::OperationContext;
-use crate::window::{Pace, SMALL_JOB, WAITING};
 use crate::{ballast, errors, storage};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -86,14 +86,13 @@ async fn check_replica(
     let is_suspected = store.inventory.needs_full_check(id, trued_runtime::clock::now());
     let depth = if is_suspected { Depth::EveryObject } else { depth };
     // A check of suspected corruption keeps other repairs waiting, so it is urgent.
-    let pace = store.window.pace_for(grant);
-    let pace = if is_suspected { pace.urgent() } else { pace };
+    let pace = if is_suspected { Pace::default() } else { agent.client_load.pace_for(grant) };
 
     let cancel = writer.cancel.clone();
     let guards = VerificationGuards { _activity: activity, _permit: permit, _writer: writer };
     Ok(operation::ndjson_stream(&agent.tasks, cancel, move |work| async move {
         let _guards = guards;
-        let work = enter_window(work, pace).await?;
+        let work = begin_at(pace, work).await;
         let mut response = match depth {
             Depth::Shallow => storage::verify(&store, id, &work).await?,
             Depth::EveryObject => storage::scrub(&store, id, &work).await?,
@@ -112,15 +111,11 @@ pub(super) async fn resync(
     let source = source(&call.verified)?;
     let request = call.json().await?;
     check_same_repository(id, request.identity.repository)?;
-    // Wait before taking the lock, which pushes need.
-    let pace = agent.store.window.pace_for(&call.verified.grant);
-    pace.pause(SMALL_JOB).await;
     fence(&agent, id, &call.verified.grant, request.fence).await?;
     let guards = lock_exclusive(&agent, id, &call.verified.grant).await?;
     let store = Arc::clone(&agent.store);
     Ok(operation::ndjson_stream(&agent.tasks, guards.cancel_token(), move |work| async move {
         let _guards = guards;
-        let work = OperationContext { pace, ..work };
         storage::resync(&store, id, &source, &request, &work).await
     }))
 }
@@ -144,10 +139,8 @@ pub(super) async fn salvage(
     fence(&agent, id, &call.verified.grant, Some(request.fence)).await?;
     let guards = lock_exclusive(&agent, id, &call.verified.grant).await?;
     let store = Arc::clone(&agent.store);
-    let pace = store.window.pace_for(&call.verified.grant);
     Ok(operation::ndjson_stream(&agent.tasks, guards.cancel_token(), move |work| async move {
         let _guards = guards;
-        let work = enter_window(work, pace).await?;
         storage::salvage(&store, &sources, &request, &work).await
     }))
 }
@@ -161,7 +154,7 @@ pub(super) async fn replicate(
     let request = call.json().await?;
     check_same_repository(id, request.identity.repository)?;
     let guards = lock_without_permit(&agent, id, &call.verified.grant).await?;
-    let pace = agent.store.window.pace_for(&call.verified.grant);
+    let pace = agent.client_load.pace_for(&call.verified.grant);
     let tasks = agent.tasks.clone();
     Ok(operation::ndjson_stream(&tasks, guards.cancel_token(), move |work| async move {
         let _guards = guards;
@@ -173,15 +166,16 @@ pub(super) async fn replicate(
         // Pushes to an existing replica must not wait while this holds its lock in a queue.
         storage::reject_existing(store, id).await?;
         let admitted = agent.copy_permits.admit(&work.pace);
-        let _permit = work.wait_for(WAITING, admitted).await.ok_or_else(errors::cancelled)?;
+        let permit = work.wait_for("waiting for other transfers", admitted).await;
+        let _permit = permit.ok_or_else(errors::cancelled)?;
         storage::replicate(store, &source, &request, &work).await
     }))
 }
 
-/// Waits for the window, and returns a context that paces the rest of the work.
-async fn enter_window(work: OperationContext, pace: Pace) -> Result<OperationContext, RpcError> {
-    work.wait_for(WAITING, pace.pause(SMALL_JOB)).await.ok_or_else(errors::cancelled)?;
-    Ok(OperationContext { pace, ..work })
+/// Waits for the end of a pause, and returns a context that paces the rest of the work.
+async fn begin_at(pace: Pace, work: OperationContext) -> OperationContext {
+    pace.pause().await;
+    OperationContext { pace, ..work }
 }
 
 /// Marks the start of a verification and returns the current fingerprint. An unreadable replica is
@@ -209,10 +203,10 @@ pub(super) async fn repack(
     let id = call.repository()?;
     let guards = lock_for_repack(&agent, id, &call.verified.grant).await?;
     let store = Arc::clone(&agent.store);
-    let pace = store.window.pace_for(&call.verified.grant);
+    let pace = agent.client_load.pace_for(&call.verified.grant);
     Ok(operation::ndjson_stream(&agent.tasks, guards.cancel_token(), move |work| async move {
         let _guards = guards;
-        let work = enter_window(work, pace).await?;
+        let work = begin_at(pace, work).await;
         storage::repack(&store, id, &work).await
     }))
 }
@@ -225,10 +219,8 @@ pub(super) async fn prune(
     let request = call.json().await?;
     let guards = lock_for_repack(&agent, id, &call.verified.grant).await?;
     let store = Arc::clone(&agent.store);
-    let pace = store.window.pace_for(&call.verified.grant);
     Ok(operation::ndjson_stream(&agent.tasks, guards.cancel_token(), move |work| async move {
         let _guards = guards;
-        let work = enter_window(work, pace).await?;
         storage::prune(&store, id, &request, &work).await
     }))
 }

@@ -12,10 +12,10 @@
 use super::shared_files::SharedFiles;
 use super::{derived, packs, replica_dir};
 use crate::disk;
+use crate::pace::Pace;
 use crate::store::ReplicaStore;
 use crate::store::check_budget::{Check, GIT_COST};
 use crate::store::shared_reads::Reuse;
-use crate::window::Pace;
 use futures::future::join_all;
 use std::io;
 use std::path::Path;

@@ -323,7 +323,7 @@ impl ReplicaTransfer<'_> {
             self.transferred.fetch_add(bytes.as_u64(), Ordering::Relaxed);
             self.report("copying packs", total);
             async move {
-                self.work.pace.add_bytes(count).await;
+                self.work.pace.pause().await;
                 limit.acquire(count).await;
                 self.store.bandwidth.acquire(count).await;
             }

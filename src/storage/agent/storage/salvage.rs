@@ -263,7 +263,6 @@ impl Salvage<'_> {
             async move {
                 self.work.cancel.run_until_cancelled(self.limit.acquire(count)).await;
                 self.store.bandwidth.acquire(count).await;
-                self.work.pace.add_bytes(count).await;
             }
         };
 

@@ -8,10 +8,10 @@
 use super::{manifest, packs, replica_dir};
 use crate::base::{self, LinkedBase};
 use crate::inventory::FileIdentity;
+use crate::pace::Pace;
 use crate::store::check_budget::Check;
 use crate::store::shared_reads::{CleanRead, Reuse};
 use crate::store::{OperationContext, ReplicaStore};
-use crate::window::Pace;
 use crate::{disk, errors};
 use std::collections::BTreeSet;
 use std::io::ErrorKind;

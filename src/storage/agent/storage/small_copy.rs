@@ -32,8 +32,8 @@ use super::staging::StagingDir;
 use super::{derived, manifest, packs, ref_writer, replica_dir};
 use crate::bandwidth::BandwidthLimiter;
 use crate::layout::RootLayout;
+use crate::pace::TransferPermits;
 use crate::store::{OperationContext, ReplicaStore, SourceReplica};
-use crate::window::{TransferPermits, WAITING};
 use crate::{disk, errors};
 
 const MAX_FILES: usize = 256;
@@ -150,14 +150,14 @@ impl SmallCopies {
         work: &OperationContext,
     ) -> Result<Option<IncomingResponse>, RpcError> {
         let admitted = self.incoming.admit(&work.pace);
-        let memory = work.wait_for(WAITING, admitted).await.flatten();
+        let memory = work.wait_for("waiting for other copies", admitted).await.flatten();
         let memory = memory.ok_or_else(errors::cancelled)?;
         let limit = BandwidthLimiter::new(request.bytes_per_second);
         let call = Invocation::new(calls::ReadSmallReplica, request.identity.repository, &Empty);
         let peer = PeerClient::new(store, source, &work.cancel);
         // The transfer does the retrying. It also resumes, and needs no support for this call.
         let fetch = Box::pin(peer.fetch_once(&call, MAX_RESPONSE_BYTES));
-        let phase = format!("{WAITING} of {}", peer.name());
+        let phase = format!("waiting for {}", peer.name());
         let body = match work.wait_for(&phase, fetch).await.ok_or_else(errors::cancelled)? {
             Ok(body) if body.is_empty() => return Ok(None),
             Err(error) if error.code == RpcErrorCode::SourceFailed => {
@@ -171,7 +171,8 @@ impl SmallCopies {
         work.report_bytes("copying packs", bytes, bytes);
         limit.acquire(body.len()).await;
         store.bandwidth.acquire(body.len()).await;
-        Ok(Some(IncomingResponse { body, _memory: memory, _turn: acquire(&self.working).await? }))
+        let turn = work.pace.acquire(&self.working).await.ok_or_else(busy)?;
+        Ok(Some(IncomingResponse { body, _memory: memory, _turn: turn }))
     }
 }
 

@@ -264,16 +264,19 @@ async fn replicate_tries_a_small_copy_and_then_an_ordinary_transfer() {
 }
 
 #[tokio::test]
-async fn clients_narrow_the_window_and_a_background_copy_still_ends() {
+async fn clients_reduce_the_background_share_and_a_background_copy_still_ends() {
     let fleet = AgentPair::start().await;
     fleet.import().await;
-    assert_eq!(fleet.alpha.status().await.traffic.window_percent, 100);
+    assert_eq!(fleet.alpha.status().await.traffic.background_percent, 100);
     let read = grant(Role::Router, Action::Read, Some(ID), "alpha");
-    wait_until_async("the window narrows", secs(60), async || {
+    wait_until_async("the share falls", secs(60), async || {
         let path = "/v1/repositories/7/git/info/refs?service=git-upload-pack";
-        let response = fleet.alpha.request(Method::GET, path, &read, "").await;
-        response.error_for_status().unwrap().bytes().await.unwrap();
-        fleet.alpha.status().await.traffic.window_percent < 100
+        let list_refs = async |_| {
+            let response = fleet.alpha.request(Method::GET, path, &read, "").await;
+            response.error_for_status().unwrap().bytes().await.unwrap();
+        };
+        futures::future::join_all((0..32).map(list_refs)).await;
+        fleet.alpha.status().await.traffic.background_percent < 100
     })
     .await;
 

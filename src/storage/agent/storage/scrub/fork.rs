@@ -7,6 +7,7 @@ use super::super::objects::{GitContext, process_error};
 use super::super::shared_files::{self, SharedFiles};
 use super::super::{derived, packs};
 use super::{check_peeled_refs, find_corruption, fsck_arguments, run_throttled};
+use crate::pace::Pace;
 use crate::store::shared_reads::Reuse;
 use crate::store::{OperationContext, ReplicaStore};
 use crate::{base, disk};
@@ -41,8 +42,8 @@ impl ForkScrub<'_> {
 
     async fn check_shared(&self, reuse: Reuse) -> Result<Option<String>, RpcError> {
         // Repairs may wait for any read but a routine one.
-        let pace = self.work.pace.clone();
-        let pace = if matches!(reuse, Reuse::Period(_)) { pace } else { pace.urgent() };
+        let is_routine = matches!(reuse, Reuse::Period(_));
+        let pace = if is_routine { self.work.pace.clone() } else { Pace::default() };
         let check = self.shared.check(self.store, reuse, &pace);
         match shared_files::as_phase(self.work, check).await {
             Err(error) if error.code == RpcErrorCode::Corrupt => Ok(Some(error.message)),
