@@ -309,6 +309,27 @@ pub struct Repository {
     pub removed_at: Option<Timestamp>,
 }
 
+impl Repository {
+    /// Whether fewer of its `replicas` can serve reads and accept pushes than the replication
+    /// factor demands. Unlike in goals, one that is being evacuated counts, because it does both.
+    pub fn lacks_replicas<'a>(
+        &self,
+        replicas: &[Replica],
+        fileserver: impl Fn(FileserverId) -> Option<&'a Fileserver>,
+    ) -> bool {
+        let is_usable = |host: &Fileserver| {
+            host.health != Health::Offline
+                && host.empty_since.is_none()
+                && matches!(host.disk_state, DiskState::Ok | DiskState::NearlyFull)
+        };
+        let usable = replicas.iter().filter(|replica| {
+            replica.is_authoritative(self)
+                && fileserver(replica.fileserver_id).is_some_and(is_usable)
+        });
+        usable.count() < self.replication_factor as usize
+    }
+}
+
 impl<R: EngineRow> FromRow<'_, R> for Repository {
     fn from_row(row: &R) -> sqlx::Result<Self> {
         Ok(Self {

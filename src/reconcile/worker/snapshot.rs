@@ -197,13 +197,8 @@ impl RepositorySnapshot {
             .is_some_and(|replica| replica.is_authoritative(&self.repository))
     }
 
-    /// Whether the repository should have several replicas, but at most one is healthy.
-    pub(super) fn is_at_risk(&self) -> bool {
-        let healthy = self.replicas.iter().filter(|replica| {
-            replica.is_authoritative(&self.repository)
-                && self.reachable_endpoint(replica.fileserver_id).is_ok()
-        });
-        self.repository.replication_factor > 1 && healthy.count() <= 1
+    pub(super) fn lacks_replicas(&self) -> bool {
+        self.repository.lacks_replicas(&self.replicas, |id| self.fileservers.get(&id))
     }
 
     fn source_endpoint(

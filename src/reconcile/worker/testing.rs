@@ -81,7 +81,7 @@ pub(super) struct FakeAgentState {
     pub(super) epochs: BTreeMap<RepositoryId, i64>,
     /// Log of calls, such as `fs-1 resync`.
     pub(super) calls: Vec<String>,
-    /// Number of calls that an agent's window may delay.
+    /// Number of calls that yield to clients.
     pub(super) background_calls: usize,
     /// Checksum of each quarantined replica, by fileserver and path.
     pub(super) quarantined: BTreeMap<(String, String), Option<Checksum>>,

@@ -75,9 +75,10 @@ impl<'a> StepContext<'a> {
         if plan.step.transfers_data() && !plan.step.creates_replica() {
             prunes::inherit(db, repository, plan.source_id, endpoints.destination_id).await?;
         }
+        let is_maintenance = plan.step.properties().scheduling.is_maintenance();
         let ctx = ReplicaContext {
             precondition,
-            is_at_risk: snapshot.is_at_risk(),
+            restores_redundancy: snapshot.lacks_replicas() && !is_maintenance,
             ..self.with_endpoints(repository, endpoints)
         };
         Ok((ctx, snapshot))
@@ -103,7 +104,7 @@ impl<'a> StepContext<'a> {
             repository,
             endpoints,
             precondition,
-            is_at_risk: false,
+            restores_redundancy: false,
         }
     }
 }
@@ -121,8 +122,9 @@ pub(super) struct ReplicaContext<'a> {
     pub(super) repository: RepositoryId,
     pub(super) endpoints: StepEndpoints,
     precondition: Precondition,
-    /// [`RepositorySnapshot::is_at_risk`] when the step began. Any goal can find such a repository.
-    is_at_risk: bool,
+    /// Follows from the replicas when the step began, because one goal finds both the replicas that
+    /// were lost and those that are evacuated.
+    restores_redundancy: bool,
 }
 
 impl ReplicaContext<'_> {
@@ -159,10 +161,10 @@ impl ReplicaContext<'_> {
         }
     }
 
-    /// Whether agents may delay the work: it neither saves a last replica nor keeps pushes waiting.
+    /// Whether the work yields to clients: it neither restores redundancy nor keeps pushes waiting.
     pub(super) fn is_background(&self) -> bool {
         self.attempt.priority_class != PriorityClass::LastReplica
-            && !self.is_at_risk
+            && !self.restores_redundancy
             && !self.attempt.plan.write_lock
             && self.barrier.is_released()
     }

@@ -136,7 +136,6 @@ async fn send_resync(
     let Some(source) = &ctx.endpoints.source else { return Err(CallError::Cancelled) };
     let destination = &ctx.endpoints.destination;
     ctx.agents()
-        .in_background(ctx.is_background())
         .run(calls::Resync, destination, ctx.transfer_from(source), request, ctx.control)
         .await
 }

@@ -21,27 +21,33 @@ on_each_engine! {
         assert_eq!(fleet.query_i64(recorded).await, 1);
     }
 
-    async fn copy_yields_to_clients_unless_it_is_urgent(scratch) {
-        for (is_last_replica, write_lock) in [(false, false), (true, false), (false, true)] {
-            let mut fleet = fleet(same_engine_as(&scratch).await, 3, 2).await;
-            let mut plan = fleet.plan(Step::Replicate, Some(1), 3);
+    async fn work_yields_to_clients_unless_it_restores_redundancy_or_blocks_pushes(scratch) {
+        let evacuated = "UPDATE fileservers SET intent = 'evacuate' WHERE id = 2 RETURNING id";
+        let offline = "UPDATE fileservers SET health = 'offline' WHERE id = 2 RETURNING id";
+        let full = "UPDATE fileservers SET disk_state = 'full' WHERE id = 2 RETURNING id";
+        let stale = "UPDATE replicas SET in_sync = FALSE WHERE fileserver_id = 2 RETURNING version";
+        let last_replica_class = "UPDATE attempts SET priority_class = -1 RETURNING id";
+        for (step, change, write_lock, yields) in [
+            (Step::Replicate, evacuated, false, true),
+            (Step::Replicate, evacuated, true, false),
+            (Step::Replicate, offline, false, false),
+            (Step::Replicate, full, false, false),
+            (Step::Replicate, stale, false, false),
+            (Step::Replicate, last_replica_class, false, false),
+            (Step::Scrub, offline, false, true),
+        ] {
+            let mut fleet = fleet(same_engine_as(&scratch).await, 4, 3).await;
+            let mut plan = match step {
+                Step::Replicate => fleet.plan(step, Some(1), 4),
+                _ => fleet.plan(step, None, 1),
+            };
             plan.write_lock = write_lock;
             fleet.enqueue_plan("a-goal", Subject::Repository(fleet.repository.id), plan).await;
-            if is_last_replica {
-                fleet.query_i64("UPDATE attempts SET priority_class = -1 RETURNING id").await;
-            }
+            fleet.query_i64(change).await;
             assert_eq!(fleet.run_until_idle().await.outcome, "succeeded");
             let calls = fleet.disks.lock().unwrap().background_calls;
-            assert_eq!(calls == 0, is_last_replica || write_lock);
+            assert_eq!(calls > 0, yields, "{step} after {change}");
         }
-    }
-
-    async fn copy_of_the_only_healthy_replica_is_urgent_in_any_class(scratch) {
-        let mut fleet = fleet(scratch, 3, 2).await;
-        fleet.query_i64("DELETE FROM replicas WHERE fileserver_id = 2 RETURNING version").await;
-        fleet.enqueue(Step::Replicate, Some(1), 3).await;
-        assert_eq!(fleet.run_until_idle().await.outcome, "succeeded");
-        assert_eq!(fleet.disks.lock().unwrap().background_calls, 0);
     }
 
     // Runs in CI.
