@@ -121,6 +121,9 @@ pub struct SimulationReport {
     pub notifications: u64,
     /// Time spent working, without grace periods and other delays.
     pub duration_ms: Millis,
+    /// The same while clients saturate the fileservers. Null if the work does not yield to them.
+    #[serde(default)]
+    pub busy_duration_ms: Option<Millis>,
     /// The limit that determines the duration.
     pub binding_limit: Option<String>,
     /// Disks whose use changes, largest change first.
@@ -300,6 +303,13 @@ impl SimulationReport {
         }
         if self.repositories > 0 {
             add("total", self.describe_total());
+        }
+        if let Some(duration) = self.busy_duration_ms {
+            let duration = format_duration(duration.to_duration());
+            add(
+                "clients",
+                format!("the copies yield to clients, which can extend this to {duration}"),
+            );
         }
         if self.delayed_removals > 0 {
             let removals = format_count(self.delayed_removals, "removal");

@@ -56,11 +56,21 @@ pub(super) struct Effect {
     pub(super) quarantined: i64,
     pub(super) stored_inodes: i64,
     pub(super) quarantined_inodes: i64,
+    /// Whether agents pause the step for clients.
+    pub(super) is_background: bool,
 }
 
 impl Effect {
     pub(super) const fn new(kind: Kind) -> Self {
-        Self { kind, stored: 0, shared: 0, quarantined: 0, stored_inodes: 0, quarantined_inodes: 0 }
+        Self {
+            kind,
+            stored: 0,
+            shared: 0,
+            quarantined: 0,
+            stored_inodes: 0,
+            quarantined_inodes: 0,
+            is_background: false,
+        }
     }
 
     /// Sets the inodes from the change in the numbers of replicas.

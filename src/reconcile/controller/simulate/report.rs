@@ -11,6 +11,7 @@ use trued_model::id::RepositoryId;
 use trued_model::simulation::{
     Destination, DiskChange, GoalConflict, MAX_LISTED_SUBJECTS, SimulationReport, SubjectGroup,
 };
+use trued_model::traffic::MAX_BACKGROUND_SLOWDOWN;
 use trued_model::{ByteSize, Millis, Timestamp};
 use trued_planner::file::LimitScope;
 use trued_planner::limits::{FLEET_IN_FLIGHT, LimitKey, limit_name};
@@ -71,6 +72,7 @@ pub(super) fn add_difference(
         programs: count(&[Kind::Program, Kind::HarmlessProgram]),
         notifications: count(&[Kind::Notified]),
         duration_ms: Millis::from(duration),
+        busy_duration_ms: beside_busy_clients(duration, &actions).map(Millis::from),
         binding_limit: bound.filter(|bound| bound.time * 3 >= duration).map(|bound| bound.limit),
         disks: disks(&actions, after),
         blocked: group(blocked, after, names),
@@ -155,6 +157,18 @@ fn additional<'a>(before: &Outcome, after: &'a Outcome) -> Vec<&'a Action> {
 
 fn weighted_count(repositories: &BTreeSet<RepositoryId>, outcome: &Outcome) -> u64 {
     scale(1, repositories.iter().map(|id| outcome.weights.of(Some(*id))).sum())
+}
+
+/// Stretches the part of `duration` in which copies yield to clients, if there is one.
+fn beside_busy_clients(duration: Duration, actions: &[&Action]) -> Option<Duration> {
+    let copies = actions.iter().filter(|action| action.attempt.plan.step.transfers_data());
+    let all: Duration = copies.clone().map(|copy| copy.took).sum();
+    let background: Duration =
+        copies.filter(|copy| copy.effect.is_background).map(|copy| copy.took).sum();
+    (!background.is_zero()).then(|| {
+        let yielding = duration.mul_f64(background.div_duration_f64(all));
+        duration + yielding * (MAX_BACKGROUND_SLOWDOWN - 1)
+    })
 }
 
 /// The time that the work needs at least because of a limit.

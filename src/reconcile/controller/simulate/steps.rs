@@ -212,7 +212,9 @@ impl StepRun<'_> {
         let version = repository.version;
         written(replicas::finish_copy(db, id, version, epoch, &measured, leaving).await?)?;
         let kind = if leaving.is_some() { Kind::Moved } else { Kind::Created };
-        Ok(Effect { stored: own, shared, ..Effect::new(kind).with_replicas(1, 0) })
+        let host = |id| self.batch.fileservers.iter().find(|host| host.id == id);
+        let is_background = !repository.lacks_replicas(&self.replicas, host);
+        Ok(Effect { stored: own, shared, is_background, ..Effect::new(kind).with_replicas(1, 0) })
     }
 
     async fn resync(&self) -> trued_db::Result<Effect> {

@@ -17,6 +17,7 @@ use trued_model::goal::Severity;
 use trued_model::recovery_hold::RecoveryHold;
 use trued_model::revision::DefinitionFiles;
 use trued_model::simulation::{Scenario, SimulationError, SimulationReport};
+use trued_model::traffic::MAX_BACKGROUND_SLOWDOWN;
 use trued_revisions::Definitions;
 use trued_testkit::on_each_engine;
 
@@ -326,6 +327,18 @@ async fn large_repositories_are_limited_by_bytes() {
     assert_eq!(limit, Some("re-replicate.bytes_per_fileserver"), "{report:#?}");
     // Four transfers of ten seconds at a time, all to the same fileserver.
     assert!(report.duration_ms.to_duration() >= Duration::from_secs(30), "{report:#?}");
+}
+
+#[tokio::test]
+async fn clients_extend_an_evacuation_but_not_the_replacement_of_a_lost_fileserver() {
+    let fleet = fleet(4, 4).await;
+    let report =
+        fleet.what_if(Scenario { evacuate: names(&["fs-1"]), ..Scenario::default() }).await;
+    let slowdown = report.busy_duration_ms.unwrap().0 / report.duration_ms.0;
+    assert_eq!(slowdown, i64::from(MAX_BACKGROUND_SLOWDOWN), "{report:#?}");
+
+    let report = fleet.what_if(Scenario { lose: names(&["fs-1"]), ..Scenario::default() }).await;
+    assert_eq!((report.created, report.busy_duration_ms), (4, None), "{report:#?}");
 }
 
 #[tokio::test]
