@@ -221,10 +221,20 @@ async fn connect_to(server: &PostgresBackend, index: usize) -> Result<PgConnecti
     }
 }
 
-/// Returns whether an idle pooled connection responds and leads to a writable server. Busy
-/// connections report their own failures. An empty pool must be able to open a connection.
+/// Returns whether the next spare connection and the next one in the pool respond and lead to a
+/// writable server. Busy connections report their own failures. An empty pool must be able to open
+/// a connection.
 async fn is_pool_healthy(server: &PostgresBackend) -> bool {
-    let pool = server.pool();
+    let connections = server.connections();
+    if let Some(mut spare) = connections.take() {
+        if !is_writable(&mut spare.connection).await {
+            drop(spare.connection.detach());
+            return false;
+        }
+        connections.keep(spare);
+    }
+
+    let pool = connections.pool();
     let mut connection = match pool.try_acquire() {
         Some(connection) => connection,
         None if pool.size() > 0 => return true,

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
 use sqlx::postgres::{PgConnectOptions, PgPool, PgPoolOptions};
-use sqlx::{ConnectOptions, Connection as _, PgConnection, Postgres, Transaction};
+use sqlx::{ConnectOptions, Connection as _, PgConnection, Postgres};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::Instant;
 use tokio_util::task::TaskTracker;
@@ -24,6 +24,8 @@ use trued_runtime::clock;
 use super::health::{DatabaseHealth, DatabaseState};
 use super::timeouts::{self, CONNECTION_TIMEOUT};
 use crate::engine::address;
+use crate::engine::postgres_transaction::PostgresTransaction;
+use crate::engine::spare_connections::SpareConnections;
 use crate::error::{SqlContext, is_connection_lost};
 use crate::{DatabaseError, Result};
 
@@ -31,6 +33,11 @@ use crate::{DatabaseError, Result};
 const MAX_CONNECTIONS: u32 = 20;
 /// How many of them writes may hold. The others keep reads working while commits are slow.
 const MAX_WRITERS: usize = 17;
+/// How many of them are reused out of turn. A busy controller and worker run about this many
+/// statements at once.
+const SPARE_CONNECTIONS: usize = 8;
+/// How long one of those stays out of the pool, which alone closes connections that are too old.
+const MAX_SPARE_TIME: Duration = Duration::from_mins(5);
 /// Prepared statements per connection. A busy controller cycles through more than the default of
 /// 100, and one that was evicted is parsed again and planned for each of its next five runs.
 const CACHED_STATEMENTS: usize = 400;
@@ -64,14 +71,14 @@ struct Inner {
     /// Incremented when the pool is replaced, which aborts the statements on the old one.
     generation: watch::Sender<u64>,
     health: watch::Sender<DatabaseHealth>,
-    /// Tasks that are executing `BEGIN`.
-    begin_tasks: TaskTracker,
+    /// Tasks that end dropped transactions. Closing the pool waits for their connections.
+    rollbacks: TaskTracker,
     writers: Arc<Semaphore>,
 }
 
 /// The pool in use and the index of the address that it connects to.
 struct CurrentPool {
-    pool: PgPool,
+    connections: Arc<SpareConnections<Postgres>>,
     address_index: usize,
 }
 
@@ -101,7 +108,7 @@ impl PostgresBackend {
         let address_index = select_address(&addresses).await?;
         let last_disconnect = LastDisconnect::default();
         let current = CurrentPool {
-            pool: create_pool(&addresses[address_index], &last_disconnect),
+            connections: create_pool(&addresses[address_index], &last_disconnect),
             address_index,
         };
         reject_transaction_pooler(&addresses[address_index]).await?;
@@ -115,7 +122,7 @@ impl PostgresBackend {
                 current: RwLock::new(current),
                 generation: watch::Sender::new(0),
                 health: watch::Sender::default(),
-                begin_tasks: TaskTracker::new(),
+                rollbacks: TaskTracker::new(),
                 writers: Arc::new(Semaphore::new(MAX_WRITERS)),
             }),
         })
@@ -170,7 +177,7 @@ impl PostgresBackend {
         // Subscribe first, so that a concurrent replacement is not missed.
         let generation = self.inner.generation.subscribe();
         PoolHandle {
-            pool: self.pool(),
+            connections: self.connections(),
             server: self.clone(),
             generation,
             is_write: false,
@@ -186,7 +193,11 @@ impl PostgresBackend {
     }
 
     pub(crate) fn pool(&self) -> PgPool {
-        self.inner.current.read().pool.clone()
+        self.connections().pool().clone()
+    }
+
+    pub(crate) fn connections(&self) -> Arc<SpareConnections<Postgres>> {
+        Arc::clone(&self.inner.current.read().connections)
     }
 
     /// Runs a statement outside the pool and its statement timeout. For `VACUUM` in benchmarks.
@@ -199,7 +210,7 @@ impl PostgresBackend {
     }
 
     pub(crate) async fn close(&self) {
-        self.pool().close().await;
+        self.connections().close().await;
     }
 
     pub(crate) fn health(&self) -> DatabaseHealth {
@@ -236,8 +247,8 @@ impl PostgresBackend {
 
     /// Replaces the pool with one for the given address and aborts statements on the old pool.
     pub(crate) fn replace_pool(&self, address_index: usize) {
-        let pool = create_pool(&self.address(address_index), &self.inner.last_disconnect);
-        *self.inner.current.write() = CurrentPool { pool, address_index };
+        let connections = create_pool(&self.address(address_index), &self.inner.last_disconnect);
+        *self.inner.current.write() = CurrentPool { connections, address_index };
         self.inner.generation.send_modify(|count| *count += 1);
     }
 
@@ -295,7 +306,7 @@ impl ProbeOutcome {
 /// failover.
 #[derive(Clone)]
 pub(crate) struct PoolHandle {
-    pool: PgPool,
+    connections: Arc<SpareConnections<Postgres>>,
     server: PostgresBackend,
     generation: watch::Receiver<u64>,
     is_write: bool,
@@ -309,8 +320,8 @@ impl std::fmt::Debug for PoolHandle {
 }
 
 impl PoolHandle {
-    pub(crate) const fn pool(&self) -> &PgPool {
-        &self.pool
+    pub(crate) fn connections(&self) -> Arc<SpareConnections<Postgres>> {
+        Arc::clone(&self.connections)
     }
 
     /// Waits until a write handle is one of the [`MAX_WRITERS`], unless it is already.
@@ -356,20 +367,9 @@ impl PoolHandle {
         result
     }
 
-    /// Begins a transaction in a separate task, for cancellation safety. If the future were dropped
-    /// after sending `BEGIN`, the connection would return to the pool inside a transaction, and the
-    /// next user's writes would be rolled back a minute later.
-    pub(crate) async fn begin(
-        &self,
-        sql: &'static str,
-    ) -> std::result::Result<Transaction<'static, Postgres>, sqlx::Error> {
-        let started = async {
-            let pool = self.pool.clone();
-            let task =
-                self.server.inner.begin_tasks.spawn(async move { pool.begin_with(sql).await });
-            task.await.unwrap_or_else(|join_error| Err(sqlx::Error::Io(join_error.into())))
-        };
-        self.run(started).await
+    pub(crate) async fn begin(&self, sql: &'static str) -> sqlx::Result<PostgresTransaction> {
+        let rollbacks = self.server.inner.rollbacks.clone();
+        self.run(Box::pin(PostgresTransaction::begin(self.connections(), rollbacks, sql))).await
     }
 }
 
@@ -384,9 +384,17 @@ pub(crate) fn is_auth_failure(error: &sqlx::Error) -> bool {
 }
 
 /// Creates a pool that connects lazily.
-fn create_pool(options: &PgConnectOptions, last_disconnect: &LastDisconnect) -> PgPool {
+fn create_pool(
+    options: &PgConnectOptions,
+    last_disconnect: &LastDisconnect,
+) -> Arc<SpareConnections<Postgres>> {
     let last_disconnect = Arc::clone(last_disconnect);
-    PgPoolOptions::new()
+    let needs_ping = move |idle_for: Duration| {
+        let last = *last_disconnect.lock();
+        idle_for > last.map_or(PING_AFTER_IDLE, |at| PING_AFTER_IDLE.min(at.elapsed()))
+    };
+    let spare_needs_ping = needs_ping.clone();
+    let pool = PgPoolOptions::new()
         .max_connections(MAX_CONNECTIONS)
         .acquire_timeout(CONNECTION_TIMEOUT)
         .idle_timeout(IDLE_TIMEOUT)
@@ -402,16 +410,18 @@ fn create_pool(options: &PgConnectOptions, last_disconnect: &LastDisconnect) -> 
             })
         })
         .before_acquire(move |connection, meta| {
-            let last = *last_disconnect.lock();
-            let max_idle = last.map_or(PING_AFTER_IDLE, |at| PING_AFTER_IDLE.min(at.elapsed()));
+            let needs_ping = needs_ping(meta.idle_for);
             Box::pin(async move {
-                if meta.idle_for > max_idle {
+                if needs_ping {
                     connection.ping().await?;
                 }
                 Ok(true)
             })
         })
-        .connect_lazy_with(options.clone())
+        .connect_lazy_with(options.clone());
+    Arc::new(SpareConnections::new(pool, SPARE_CONNECTIONS, move |spare| {
+        spare.acquired_at.elapsed() < MAX_SPARE_TIME && !spare_needs_ping(spare.used_at.elapsed())
+    }))
 }
 
 /// Returns the index of the first writable server, or else of the first reachable one.

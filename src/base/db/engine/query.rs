@@ -16,7 +16,7 @@ use sqlx::{
 use tokio::time::Instant;
 
 use crate::engine::postgres::PoolHandle;
-use crate::engine::spare_reader::SpareReader;
+use crate::engine::spare_connections::SpareConnections;
 use crate::engine::transaction::Tx;
 use crate::engine::write_times::WriteTimes;
 use crate::engine::{Pools, markers};
@@ -49,8 +49,7 @@ pub struct Query<'c> {
 }
 
 enum Target<'c> {
-    /// A read outside a transaction fetches its rows through the spare reader.
-    Sqlite(Statement<'c, Sqlite>, Option<Arc<SpareReader>>),
+    Sqlite(Statement<'c, Sqlite>),
     /// The handle fails the statement if the server is down or the pool is replaced.
     Postgres(Statement<'c, Postgres>, PoolHandle),
 }
@@ -60,8 +59,7 @@ impl Database {
     pub(crate) fn read(&self, sql: impl SqlSafeStr) -> Query<'static> {
         match self.pools() {
             Pools::Sqlite(file) => {
-                let spare = Arc::clone(&file.spare_reader);
-                Query::sqlite(sql, Connection::Pooled(file.read.clone()), Some(spare))
+                Query::sqlite(sql, Connection::Spare(Arc::clone(&file.spare_reader)))
             }
             Pools::Postgres(server) => Query::pooled(sql, server.pool_handle()),
         }
@@ -70,7 +68,7 @@ impl Database {
     /// Starts a write that commits on its own.
     pub(crate) fn write(&self, sql: impl SqlSafeStr) -> Query<'static> {
         let query = match self.pools() {
-            Pools::Sqlite(file) => Query::sqlite(sql, Connection::Pooled(file.write.clone()), None),
+            Pools::Sqlite(file) => Query::sqlite(sql, Connection::Pooled(file.write.clone())),
             Pools::Postgres(server) => Query::pooled(sql, server.write_handle()),
         };
         Query { times: Some(self.write_times.clone()), ..query }
@@ -82,11 +80,11 @@ impl Tx {
     pub(crate) fn query(&mut self, sql: impl SqlSafeStr) -> Query<'_> {
         match self {
             Self::Sqlite(transaction, _) => {
-                Query::sqlite(sql, Connection::Held(&mut **transaction), None)
+                Query::sqlite(sql, Connection::Held(&mut **transaction))
             }
-            Self::Dedicated(connection) => Query::sqlite(sql, Connection::Held(connection), None),
+            Self::Dedicated(connection) => Query::sqlite(sql, Connection::Held(connection)),
             Self::Postgres(transaction, handle, _) => {
-                Query::postgres(sql, Connection::Held(&mut **transaction), handle.clone())
+                Query::postgres(sql, Connection::Held(transaction.connection()), handle.clone())
             }
         }
     }
@@ -100,16 +98,12 @@ impl Tx {
 }
 
 impl<'c> Query<'c> {
-    fn sqlite(
-        sql: impl SqlSafeStr,
-        connection: Connection<'c, Sqlite>,
-        spare: Option<Arc<SpareReader>>,
-    ) -> Self {
+    fn sqlite(sql: impl SqlSafeStr, connection: Connection<'c, Sqlite>) -> Self {
         #[cfg(test)]
         crate::tests::count_statement();
         let sql = sql.into_sql_str();
         let query = sqlx::query(expand(&sql, Engine::Sqlite));
-        let target = Target::Sqlite(Statement { query, connection }, spare);
+        let target = Target::Sqlite(Statement { query, connection });
         Self { sql, target, times: None }
     }
 
@@ -127,13 +121,13 @@ impl<'c> Query<'c> {
     }
 
     fn pooled(sql: impl SqlSafeStr, handle: PoolHandle) -> Self {
-        Self::postgres(sql, Connection::Pooled(handle.pool().clone()), handle)
+        Self::postgres(sql, Connection::Spare(handle.connections()), handle)
     }
 
     /// Binds the next parameter, starting with `$1`.
     pub fn bind<'v>(self, value: impl Parameter<'v>) -> Self {
         let target = match self.target {
-            Target::Sqlite(statement, spare) => Target::Sqlite(statement.bind(value), spare),
+            Target::Sqlite(statement) => Target::Sqlite(statement.bind(value)),
             Target::Postgres(statement, handle) => Target::Postgres(statement.bind(value), handle),
         };
         Self { target, ..self }
@@ -143,7 +137,7 @@ impl<'c> Query<'c> {
     /// plan would be wrong for a temporary table whose size varies.
     pub fn uncached(self) -> Self {
         let target = match self.target {
-            Target::Sqlite(statement, spare) => Target::Sqlite(statement.uncached(), spare),
+            Target::Sqlite(statement) => Target::Sqlite(statement.uncached()),
             Target::Postgres(statement, handle) => Target::Postgres(statement.uncached(), handle),
         };
         Self { target, ..self }
@@ -248,10 +242,10 @@ impl<'c> Target<'c> {
     fn execute(self) -> BoxFuture<'c, sqlx::Result<u64>> {
         Box::pin(async move {
             Ok(match self {
-                Self::Sqlite(statement, _) => statement.execute().await?.rows_affected(),
+                Self::Sqlite(statement) => statement.execute().await?.rows_affected(),
                 Self::Postgres(statement, handle) => {
                     let handle = handle.admit().await?;
-                    handle.run(statement.execute()).await?.rows_affected()
+                    handle.run(Box::pin(statement.execute())).await?.rows_affected()
                 }
             })
         })
@@ -260,17 +254,7 @@ impl<'c> Target<'c> {
     fn fetch(self, fetch: Fetch) -> BoxFuture<'c, sqlx::Result<Rows>> {
         Box::pin(async move {
             match self {
-                Self::Sqlite(statement, None) => statement.fetch(fetch).await.map(Rows::Sqlite),
-                Self::Sqlite(Statement { query, .. }, Some(spare)) => {
-                    let mut reader = spare.acquire().await?;
-                    let connection = &mut *reader.connection;
-                    let rows = match fetch {
-                        Fetch::First => Vec::from_iter(query.fetch_optional(connection).await?),
-                        Fetch::All => query.fetch_all(connection).await?,
-                    };
-                    spare.keep(reader);
-                    Ok(Rows::Sqlite(rows))
-                }
+                Self::Sqlite(statement) => statement.fetch(fetch).await.map(Rows::Sqlite),
                 Self::Postgres(statement, handle) => {
                     let handle = handle.admit().await?;
                     handle.run(Box::pin(statement.fetch(fetch))).await.map(Rows::Postgres)
@@ -321,6 +305,8 @@ impl Rows {
 enum Connection<'c, DB: sqlx::Database> {
     /// Any connection of this pool.
     Pooled(Pool<DB>),
+    /// The most recently used connection of a pool.
+    Spare(Arc<SpareConnections<DB>>),
     /// The connection of an open transaction.
     Held(&'c mut DB::Connection),
 }
@@ -347,22 +333,39 @@ where
     async fn execute(self) -> sqlx::Result<DB::QueryResult> {
         match self.connection {
             Connection::Pooled(pool) => self.query.execute(&pool).await,
+            Connection::Spare(connections) => {
+                let mut spare = connections.acquire().await?;
+                let result = self.query.execute(&mut *spare.connection).await?;
+                connections.keep(spare);
+                Ok(result)
+            }
             Connection::Held(connection) => self.query.execute(connection).await,
         }
     }
 
     async fn fetch(self, fetch: Fetch) -> sqlx::Result<Vec<DB::Row>> {
-        let mut pooled;
-        let connection = match self.connection {
+        match self.connection {
             Connection::Pooled(pool) => {
-                pooled = pool.acquire().await?;
-                &mut *pooled
+                Self::fetch_on(&mut *pool.acquire().await?, self.query, fetch).await
             }
-            Connection::Held(connection) => connection,
-        };
+            Connection::Spare(connections) => {
+                let mut spare = connections.acquire().await?;
+                let rows = Self::fetch_on(&mut *spare.connection, self.query, fetch).await?;
+                connections.keep(spare);
+                Ok(rows)
+            }
+            Connection::Held(connection) => Self::fetch_on(connection, self.query, fetch).await,
+        }
+    }
+
+    async fn fetch_on(
+        connection: &mut DB::Connection,
+        query: sqlx::query::Query<'static, DB, DB::Arguments>,
+        fetch: Fetch,
+    ) -> sqlx::Result<Vec<DB::Row>> {
         match fetch {
-            Fetch::First => Ok(Vec::from_iter(self.query.fetch_optional(connection).await?)),
-            Fetch::All => self.query.fetch_all(connection).await,
+            Fetch::First => Ok(Vec::from_iter(query.fetch_optional(connection).await?)),
+            Fetch::All => query.fetch_all(connection).await,
         }
     }
 }

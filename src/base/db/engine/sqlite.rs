@@ -21,12 +21,12 @@ use trued_runtime::periodic::Ticker;
 
 use super::health::{DatabaseHealth, DatabaseState};
 use super::timeouts::{self, CONNECTION_TIMEOUT};
-use crate::engine::spare_reader::SpareReader;
+use crate::engine::spare_connections::SpareConnections;
 use crate::engine::write_times::WriteTimes;
 use crate::error::SqlContext;
 use crate::{DatabaseError, Result};
 
-/// Includes the connection that the [`SpareReader`] keeps.
+/// Includes the connection that [`spare_reader`] keeps.
 const READ_POOL_SIZE: u32 = 9;
 /// Timeout for acquiring the write connection. Writers queue in order, so a long wait means high
 /// load rather than failure, and a caller that timed out would only retry.
@@ -55,7 +55,7 @@ type WriterReset = Arc<parking_lot::Mutex<Option<Instant>>>;
 #[derive(Debug, Clone)]
 pub(crate) struct SqliteBackend {
     pub(crate) read: SqlitePool,
-    pub(crate) spare_reader: Arc<SpareReader>,
+    pub(crate) spare_reader: Arc<SpareConnections<sqlx::Sqlite>>,
     pub(crate) write: SqlitePool,
     writer_reset: WriterReset,
     options: Arc<SqliteConnectOptions>,
@@ -92,7 +92,7 @@ impl SqliteBackend {
         let read =
             read_pool_options().connect_lazy_with(options.clone().pragma("query_only", "ON"));
         Ok(Self {
-            spare_reader: Arc::new(SpareReader::new(read.clone())),
+            spare_reader: spare_reader(read.clone()),
             read,
             write: write.connect_lazy_with(options.clone()),
             writer_reset,
@@ -109,7 +109,7 @@ impl SqliteBackend {
         let pool = |size| SqlitePoolOptions::new().test_before_acquire(false).max_connections(size);
         let read = pool(3).connect_lazy_with(options.clone());
         Ok(Self {
-            spare_reader: Arc::new(SpareReader::new(read.clone())),
+            spare_reader: spare_reader(read.clone()),
             read,
             write: pool(1).connect_lazy_with(options.clone()),
             writer_reset: WriterReset::default(),
@@ -290,6 +290,13 @@ fn create_private_file(path: &str) {
     static CREATING: parking_lot::Mutex<()> = parking_lot::Mutex::new(());
     let _creating = CREATING.lock();
     drop(File::options().write(true).create_new(true).mode(0o600).open(path));
+}
+
+/// Keeps one read connection until the pool must renew its deadline.
+fn spare_reader(pool: SqlitePool) -> Arc<SpareConnections<sqlx::Sqlite>> {
+    Arc::new(SpareConnections::new(pool, 1, |spare| {
+        spare.acquired_at.elapsed() < timeouts::RENEWAL_INTERVAL
+    }))
 }
 
 #[cfg(test)]

@@ -8,10 +8,11 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use sqlx::sqlite::SqliteConnection;
-use sqlx::{Connection, Postgres, SqlStr, Sqlite, Transaction};
+use sqlx::{Connection, SqlStr, Sqlite, Transaction};
 use tokio::time::Instant;
 
 use crate::engine::postgres::{PoolHandle, PostgresBackend};
+use crate::engine::postgres_transaction::PostgresTransaction;
 use crate::engine::sqlite::SqliteBackend;
 use crate::engine::write_times::CommitTimer;
 use crate::engine::{Pools, timeouts};
@@ -49,7 +50,7 @@ pub(crate) enum Tx {
     Sqlite(Transaction<'static, Sqlite>, Option<CommitTimer>),
     /// A dedicated SQLite connection outside the pools; see [`Tx::begin_staging`].
     Dedicated(SqliteConnection),
-    Postgres(Transaction<'static, Postgres>, PoolHandle, Option<CommitTimer>),
+    Postgres(PostgresTransaction, PoolHandle, Option<CommitTimer>),
 }
 
 /// Runs `transaction` again, a few times, if it was rolled back because of a conflict.
@@ -131,7 +132,7 @@ impl Tx {
                 let sql = r"/* transaction::begin_with_timeout, postgres */
                     SELECT set_config('statement_timeout', $1, true)";
                 let query = sqlx::query(sql).bind(timeout.as_millis().to_string());
-                handle.run(query.execute(&mut **transaction)).await.map(drop)
+                handle.run(query.execute(transaction.connection())).await.map(drop)
             }
         };
         result.sql_context("setting a statement timeout")?;
@@ -231,7 +232,7 @@ impl Tx {
     /// nothing on SQLite, where no other writer could run meanwhile.
     pub(crate) async fn commit_and_chain(&mut self) -> Result<()> {
         let Self::Postgres(transaction, handle, _) = self else { return Ok(()) };
-        let commit = sqlx::Executor::execute(&mut **transaction, COMMIT_AND_CHAIN);
+        let commit = sqlx::Executor::execute(transaction.connection(), COMMIT_AND_CHAIN);
         handle.run(commit).await.sql_context("committing a transaction")?;
         Ok(())
     }

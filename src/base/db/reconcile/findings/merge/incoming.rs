@@ -90,7 +90,8 @@ pub(super) async fn add(
     let rows: Vec<_> = rows.iter().map(|row| IncomingRow::new(row, last_replicas)).collect();
     match tx {
         Tx::Postgres(transaction, handle, _) => {
-            let added = handle.run(add_as_arrays(transaction, &rows, existing_in_goal)).await;
+            let added =
+                handle.run(add_as_arrays(transaction.connection(), &rows, existing_in_goal)).await;
             added.sql_context("collecting an evaluation's rows")
         }
         _ => add_as_json(tx, &rows, existing_in_goal).await,
