@@ -48,7 +48,7 @@ impl Preflight {
             pauses: Batcher::new(MAX_BATCH),
             rules: Batcher::new(MAX_BATCH),
             lone_queries: Semaphore::new(worker.settings.concurrency.max(1)),
-            cadence: Cadence::new(),
+            cadence: Cadence::default(),
         }
     }
 
