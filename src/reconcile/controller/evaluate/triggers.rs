@@ -29,6 +29,10 @@ const COMMIT_DELAY: Duration = Duration::from_secs(1);
 const STARTUP_LOOKBACK: Duration = Duration::from_mins(1);
 /// Minimum pause between an evaluation and a triggered one.
 const MIN_DEBOUNCE: Duration = Duration::from_secs(1);
+/// How much longer finished repairs wait for each finding of their goal, and at most. A large
+/// backlog has work for that long, and each evaluation reads all of it again.
+const DELAY_PER_FINDING: Duration = Duration::from_millis(2);
+const MAX_BACKLOG_DELAY: Duration = Duration::from_secs(4);
 /// The rest that an evaluation requires, as a multiple of its duration.
 const REST_FACTOR: u32 = 10;
 /// The rest that a goal may owe and still be triggered.
@@ -52,13 +56,20 @@ pub(crate) struct EventTimes {
 impl EventTimes {
     /// Whether one of the goal's events occurred since its last evaluation started.
     pub(crate) fn is_pending(&self, goal: &Goal, status: &GoalStatus) -> bool {
-        let noticed_at = |event: &GoalEvent| match event {
+        self.pending(goal, status).next().is_some()
+    }
+
+    fn pending(&self, goal: &Goal, status: &GoalStatus) -> impl Iterator<Item = GoalEvent> {
+        let noticed_at = move |event: &GoalEvent| match event {
             GoalEvent::RepairFinished => {
                 self.repaired.get(&goal.name).max(self.affected.get(&goal.name))
             }
             event => self.latest.get(event),
         };
-        goal.triggers.iter().filter_map(noticed_at).any(|at| Some(*at) >= status.evaluated_at)
+        let is_new = move |event: &GoalEvent| {
+            noticed_at(event).is_some_and(|at| Some(*at) >= status.evaluated_at)
+        };
+        goal.triggers.iter().copied().filter(is_new)
     }
 
     /// Returns the time of the goal's next triggered evaluation, if any. `earliest` is the end of
@@ -76,7 +87,12 @@ impl EventTimes {
         let duration = status.duration_ms.unwrap_or_default().to_duration();
         let at = earliest.max(Debounce::default().after(duration, status.evaluated_at? + duration));
         let is_suspended = status.failures > 0 || self.tripped.contains(&goal.name);
-        (!is_suspended && self.is_pending(goal, status)).then_some(at)
+        let findings = u32::try_from(status.findings).unwrap_or(u32::MAX);
+        let delays = self.pending(goal, status).map(|event| match event {
+            GoalEvent::RepairFinished => MAX_BACKLOG_DELAY.min(DELAY_PER_FINDING * findings),
+            _ => Duration::ZERO,
+        });
+        delays.min().filter(|_| !is_suspended).map(|delay| at + delay)
     }
 
     fn record(&mut self, events: BTreeSet<GoalEvent>, now: Timestamp) {
@@ -201,6 +217,19 @@ mod tests {
         assert_eq!(run_at(evaluated(5_000, 6_000), 0), Some(at(41_000)));
         assert_eq!(run_at(evaluated(5_000, 20), 9_000), Some(at(9_000)));
         assert_eq!(run_at(evaluated(5_011, 20), 0), None);
+    }
+
+    #[test]
+    fn large_backlog_delays_only_the_check_of_its_repairs() {
+        let mut times = EventTimes::default();
+        times.repaired.insert("g".to_owned(), at(9));
+        let run_at = |times: &EventTimes, findings| {
+            times.run_at(&goal(), &GoalStatus { findings, ..evaluated(0, 0) }, at(0))
+        };
+        assert_eq!(run_at(&times, 500), Some(at(2_000)));
+        assert_eq!(run_at(&times, 380_000), Some(at(5_000)));
+        times.record([GoalEvent::ReplicaStale].into(), at(9));
+        assert_eq!(run_at(&times, 380_000), Some(at(1_000)));
     }
 
     #[test]
