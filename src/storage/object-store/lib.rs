@@ -228,6 +228,7 @@ impl Connection {
     /// the object is not.
     async fn found<T>(&self, result: object_store::Result<T>) -> Result<Option<T>, StoreError> {
         match result {
+            Err(error) if s3_client::is_no_such_key(&error) => Ok(None),
             Err(object_store::Error::NotFound { .. }) => self.check_present().await.map(|()| None),
             other => Ok(Some(other?)),
         }

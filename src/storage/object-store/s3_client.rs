@@ -62,11 +62,20 @@ fn classify(error: reqwest::Error) -> HttpError {
 
 /// Whether the store lacks a feature that the request used. Some stores say so with status 400.
 pub(crate) fn is_not_implemented(error: &object_store::Error) -> bool {
-    let mut causes = std::iter::successors(error.source(), |&cause| Error::source(cause));
-    let response = causes.find_map(|cause| cause.downcast_ref::<RetryError>());
     matches!(error, object_store::Error::NotImplemented { .. })
-        || response.is_some_and(|response| {
+        || response(error).is_some_and(|response| {
             response.status() == Some(reqwest::StatusCode::NOT_IMPLEMENTED)
                 || response.body().is_some_and(|body| body.contains("NotImplemented"))
         })
+}
+
+/// Whether the store says that the bucket exists and lacks the key. A response to `HEAD` cannot.
+pub(crate) fn is_no_such_key(error: &object_store::Error) -> bool {
+    let body = response(error).and_then(RetryError::body);
+    body.is_some_and(|body| body.contains("<Code>NoSuchKey</Code>"))
+}
+
+fn response(error: &object_store::Error) -> Option<&RetryError> {
+    let mut causes = std::iter::successors(error.source(), |&cause| Error::source(cause));
+    causes.find_map(|cause| cause.downcast_ref())
 }

@@ -200,6 +200,7 @@ async fn only_old_partial_lfs_uploads_are_deleted() {
 struct FaultyBucket {
     is_missing: bool,
     is_read_only: bool,
+    requests: usize,
     objects: BTreeMap<String, Bytes>,
 }
 
@@ -229,6 +230,7 @@ impl FaultyBucket {
         body: Bytes,
     ) -> Response {
         let metadata = [("etag", "\"1\""), ("last-modified", "Thu, 01 Jan 2026 00:00:00 GMT")];
+        self.requests += 1;
         match method.as_str() {
             _ if self.is_missing => StatusCode::NOT_FOUND.into_response(),
             "PUT" | "POST" if self.is_read_only => StatusCode::FORBIDDEN.into_response(),
@@ -243,7 +245,9 @@ impl FaultyBucket {
             _ if uri.query().is_some() => "<ListBucketResult></ListBucketResult>".into_response(),
             _ => match self.objects.get(uri.path()) {
                 Some(content) => (metadata, content.clone()).into_response(),
-                None => StatusCode::NOT_FOUND.into_response(),
+                None => {
+                    (StatusCode::NOT_FOUND, "<Error><Code>NoSuchKey</Code></Error>").into_response()
+                }
             },
         }
     }
@@ -257,6 +261,14 @@ async fn create_works_on_s3_without_conditional_writes() {
     assert!(matches!(store.create("a", "second".into()).await, Err(StoreError::AlreadyExists(_))));
     assert_eq!(store.read("a", ByteSize::new(10)).await.unwrap(), "first");
     assert_eq!(store.upload("b", chunks(b"x"), None).await.unwrap(), Digest::of(b"x"));
+}
+
+#[tokio::test]
+async fn reading_a_missing_key_takes_one_request() {
+    let mut tasks = JoinSet::new();
+    let (store, bucket) = FaultyBucket::serve(&mut tasks).await;
+    assert!(!store.has("a", b"").await.unwrap());
+    assert_eq!(bucket.lock().requests, 1);
 }
 
 #[tokio::test]
