@@ -1,11 +1,13 @@
 //! Measures real agents with many small, idle repositories, a third of them forks of one template.
 //!
-//! Three fileservers hold every repository, and a fourth stays empty until it replaces the first.
+//! Three fileservers hold every repository, and two spare ones stay empty until they replace one.
 //! The measured binary creates the schema and the first replicas, so it may be an older one.
 
+mod clients;
 mod creation;
 mod disk;
 mod idle;
+mod large;
 mod replacement;
 mod seed;
 
@@ -26,7 +28,8 @@ use trued_model::settings::value;
 const SEEDED: [&str; 3] = ["fs-1", "fs-2", "fs-3"];
 /// The fileserver that is measured, and then replaced.
 const MEASURED: &str = SEEDED[0];
-const SPARE: &str = "fs-4";
+const SPARES: [&str; 2] = ["fs-4", "fs-5"];
+const FILESERVERS: u8 = 5;
 /// Most repositories that are imported, created or cloned for one figure.
 const MAX_SAMPLE: u32 = 300;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -39,8 +42,12 @@ enum Scenario {
     Idle,
     /// Imports, and creations through the API.
     Create,
-    /// The evacuation of a fileserver, without and with a client that pushes.
-    Replace,
+    /// The loss of a fileserver: alone, and beside light and saturating traffic.
+    Lose,
+    /// The evacuation of a fileserver: alone, and beside light traffic and one busy client.
+    Evacuate,
+    /// For comparison, the loss of a fileserver with a few large repositories, on SQLite.
+    Large,
 }
 
 #[derive(Debug, clap::Args)]
@@ -50,12 +57,15 @@ pub struct FleetShape {
     #[arg(value_parser = clap::value_parser!(u32).range(10..=1_000_000), value_name = "N")]
     replicas: u32,
     /// Scenarios to run.
-    #[arg(long, value_delimiter = ',', default_value = "idle,create,replace")]
+    #[arg(long, value_delimiter = ',', default_value = "idle,create,lose,evacuate,large")]
     #[arg(value_name = "NAME,…")]
     scenarios: Vec<Scenario>,
     /// Longest duration of each measurement.
     #[arg(long = "for", default_value = "30s", value_parser = value::duration)]
     duration: Duration,
+    /// Incompressible data in each repository of the `large` scenario.
+    #[arg(long, default_value = "200MiB", value_parser = value::size, value_name = "SIZE")]
+    large_size: ByteSize,
     /// Give the agents directories instead of file systems, which only root can mount.
     #[arg(long)]
     shared_disk: bool,
@@ -67,21 +77,36 @@ pub async fn measure(
     db: &Database,
     shape: &FleetShape,
 ) -> anyhow::Result<Vec<Figure>> {
+    let mut figures = Vec::new();
+    if shape.scenarios.iter().any(|scenario| *scenario != Scenario::Large) {
+        figures.extend(measure_seeded(program, db, shape).await?);
+    }
+    if shape.scenarios.contains(&Scenario::Large) {
+        figures.extend(large::measure(program, shape).await?);
+    }
+    Ok(figures)
+}
+
+async fn measure_seeded(
+    program: &Path,
+    db: &Database,
+    shape: &FleetShape,
+) -> anyhow::Result<Vec<Figure>> {
     // Dropped in reverse order: the fleet stops, the disks are unmounted, the images are deleted.
     let directory = Arc::new(TempDir::new()?);
     let capacity = ByteSize::mib(u64::from(shape.replicas) + 16_384);
     let mut disks = Vec::new();
-    for name in SEEDED.into_iter().chain([SPARE]).filter(|_| !shape.shared_disk) {
+    for name in SEEDED.into_iter().chain(SPARES).filter(|_| !shape.shared_disk) {
         let root = LocalFleet::root_in(&directory, name);
         disks.push(Disk::create(directory.path().join(name), root, capacity)?);
     }
     let capacity = capacity.as_u64().to_string();
     let settings = [("TRUED_DATABASE__URL", db.url()), ("TRUED_AGENT__CAPACITY", &capacity)];
-    let start = || LocalFleet::start_in(Arc::clone(&directory), program, 4, &settings);
+    let start = || LocalFleet::start_in(Arc::clone(&directory), program, FILESERVERS, &settings);
 
     eprintln!("seeding {} replicas on each fileserver", shape.replicas);
     let fleet = start().await?;
-    fleet.cli(["fileserver", "evacuate", SPARE])?;
+    replacement::reserve_spares(&fleet)?;
     let originals = seed::Originals::create(&fleet, db).await?;
     let roots = SEEDED.map(|name| fleet.root(name));
     drop(fleet);
@@ -119,9 +144,12 @@ pub async fn measure(
     if shape.scenarios.contains(&Scenario::Create) {
         figures.extend(creation::measure(&fleet, db, shape.replicas.min(MAX_SAMPLE)).await?);
     }
-    // Last, because the evacuation may outlast it.
-    if shape.scenarios.contains(&Scenario::Replace) {
-        figures.extend(replacement::measure(fleet, db, shape).await?);
+    if shape.scenarios.contains(&Scenario::Lose) {
+        figures.extend(replacement::measure_loss(&fleet, db, shape).await?);
+    }
+    // Last, because the evacuation outlasts it.
+    if shape.scenarios.contains(&Scenario::Evacuate) {
+        figures.extend(replacement::measure_evacuation(&fleet, db, shape).await?);
     }
     Ok(figures)
 }

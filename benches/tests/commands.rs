@@ -123,11 +123,19 @@ fn returning_rack_leaves_no_open_findings() {
 /// The benchmark fails unless real agents accept the replicas that it has written.
 #[test]
 #[ignore = "slow"]
-fn seeded_replicas_are_accepted_and_evacuated() {
+fn seeded_replicas_are_accepted_and_replaced() {
     let database = trued_db::testing::postgres_server().unwrap_or_else(|| "sqlite:unused".into());
-    let report = bench(&database, "small-repositories --replicas 10 --for 1s --shared-disk");
+    let report = bench(
+        &database,
+        "small-repositories --replicas 20 --large-size 2MiB --for 1s --shared-disk",
+    );
     let figures = report["measurements"].as_array().expect("expected an array");
-    for name in ["time to ready on a warm cache, s", "imports/s", "p95 in evacuation / idle"] {
+    for name in [
+        "time to ready on a warm cache, s",
+        "imports/s",
+        "loss: server CPU per copy, ms",
+        "large: MiB/s alone",
+    ] {
         let figure = figures.iter().find(|figure| figure["name"] == name).expect(name);
         assert!(number(figure, "/trued") > 0.0, "{report:#}");
     }

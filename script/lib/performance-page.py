@@ -133,6 +133,39 @@ def goals_table():
     )
 
 
+def healing_section():
+    def row(label, scenario, unit, traffic):
+        def figure(name):
+            return small.text(f"{scenario}: {name}")
+
+        def clients(name):
+            return f"{figure(f'{name} of {traffic}')} ({figure(f'{name} of {traffic} when idle')})"
+
+        rate = f"{figure(f'{unit} beside {traffic}')} ({figure(f'{unit} alone')}) {unit}"
+        return [label, traffic.capitalize(), rate, clients("pushes/s"), clients("p95 ms")]
+
+    rows = [
+        row("Loss", "loss", "copies/s", "light traffic"),
+        row("Loss", "loss", "copies/s", "saturating traffic"),
+        row("Loss, 200 MiB each", "large", "MiB/s", "saturating traffic"),
+        row("Evacuation", "evacuation", "copies/s", "light traffic"),
+        row("Evacuation", "evacuation", "copies/s", "one busy client"),
+    ]
+    large, mirror = small.pair("large: MiB/s alone")
+    return f"""\
+## Healing
+
+One spare fileserver replaces another. Light traffic is two pushes a second, and saturating traffic
+is 16 writers. Parentheses hold the figure without clients, or without healing.
+
+{table(["Replacement", "Beside", "Rate", "Pushes/s", "Their p95, ms"], rows)}
+
+A small copy costs {small.text("loss: server CPU*")} ms of CPU time in trued and \
+{small.text("loss: database CPU*")} ms in PostgreSQL. Large repositories are
+copied at {ratio(large / mirror)} the speed of `git clone --mirror` ({number(mirror)} MiB/s). \
+Their data is incompressible."""
+
+
 def dispatch_cost(step):
     few, many = load(step)["dispatch"]
     medians = f"{number(few['median_ms'])} to {number(many['median_ms'])} ms"
@@ -176,7 +209,10 @@ against_stock = [
     file_read("Cached file read", "read: cached"),
     file_read("Uncached file read", "read: uncached"),
     Comparison(
-        "Copying small replicas", small.pair("copies/s (*"), small.pair("server CPU per copy*"), "/s"
+        "Copying small replicas",
+        small.pair("loss: copies/s alone"),
+        small.pair("loss: server CPU*"),
+        "/s",
     ),
 ]
 features = [
@@ -251,14 +287,12 @@ Pushing and cloning 128 MiB over SSH adds {routing.largest("memory: *")} MiB to 
 
 ## Many small repositories
 
-Three agents hold 2,400 replicas each, and are ready {small.text("time to ready*")} s after a cold \
+Three agents hold 6,000 replicas each, and are ready {small.text("time to ready*")} s after a cold \
 start. A replica takes
 {small.text("inodes per*")} inodes and {number(small.value("disk bytes*") / 1024)} KiB of disk. \
 The API creates {small.text("creations/s, 16*")} repositories a second, 16 at a time.
 
-An evacuation changes a client's p95 push latency from {small.text("p95 of * while idle*")} to \
-{small.text("p95 of * in evacuation*")} ms. Beside that client, it
-copies {small.text("copies/s beside*")} replicas a second.
+{healing_section()}
 
 ## Large fleets
 

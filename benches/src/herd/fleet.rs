@@ -109,7 +109,7 @@ impl LocalFleet {
         let count = fileservers.to_string();
         let [log, summary] = ["log", "summary"].map(|name| directory.path().join(name));
         let mut up = trued(program, &directory);
-        up.args(["up", "--listen", "127.0.0.1:0", "--fileservers", &count]);
+        up.args(["up", "--listen", "127.0.0.1:0", "--no-respawn", "--fileservers", &count]);
         up.envs(settings.iter().copied());
         let process = up.stdout(File::create(&summary)?).stderr(File::create(&log)?).spawn()?;
         let mut fleet = Self {
@@ -170,6 +170,13 @@ impl LocalFleet {
         let mut agents = cpu::children(self.process.id()).into_iter();
         let agent = agents.find(|pid| agent_root(*pid).is_some_and(|root| root.ends_with(name)));
         agent.with_context(|| format!("the agent of {name} is not running"))
+    }
+
+    /// Kills a fileserver's agent, which stays down.
+    pub(crate) fn kill_agent(&self, name: &str) -> anyhow::Result<()> {
+        let pid =
+            Pid::from_raw(self.agent_pid(name)?.cast_signed()).context("invalid process ID")?;
+        Ok(kill_process(pid, Signal::KILL)?)
     }
 
     /// Lists the Git directories of the replicas on a fileserver's disk.

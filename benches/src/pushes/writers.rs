@@ -163,22 +163,40 @@ impl Remote<'_> {
     /// if any push fails.
     pub(crate) async fn time_pushes(&mut self, count: u32) -> anyhow::Result<Duration> {
         let started = Instant::now();
-        let claimed = &AtomicU32::new(0);
+        let claimed = AtomicU32::new(0);
+        self.push_while(Duration::ZERO, || claimed.fetch_add(1, Ordering::Relaxed) < count).await?;
+        Ok(started.elapsed())
+    }
+
+    /// Runs all writers concurrently, each at most once in `interval`, and returns the latency of
+    /// each push. `goes_on` is asked before each one. Fails if any push fails.
+    pub(crate) async fn push_while(
+        &mut self,
+        interval: Duration,
+        goes_on: impl Fn() -> bool,
+    ) -> anyhow::Result<Vec<Duration>> {
+        let goes_on = &goes_on;
         let clients = self.writers.iter().zip(&self.urls).zip(&mut self.pushed);
         let runs = clients.map(|((writer, url), pushed)| async move {
+            let mut times = Vec::new();
             while let Some(id) = writer.commits.get(*pushed)
-                && claimed.fetch_add(1, Ordering::Relaxed) < count
+                && goes_on()
             {
+                let started = Instant::now();
                 let mut push = git(&writer.repository);
                 push.args(["push", "-q", url, &format!("{id}:{}", writer.branch)]);
                 run(push).await?;
                 *pushed += 1;
+                times.push(started.elapsed());
+                if let Some(rest) = interval.checked_sub(started.elapsed()) {
+                    tokio::time::sleep(rest).await;
+                }
             }
-            anyhow::Ok(())
+            anyhow::Ok(times)
         });
-        try_join_all(runs).await?;
-        ensure!(claimed.load(Ordering::Relaxed) >= count, "the writers ran out of commits");
-        Ok(started.elapsed())
+        let times = try_join_all(runs).await?;
+        ensure!(!goes_on(), "the writers ran out of commits");
+        Ok(times.concat())
     }
 
     /// Fetches the first writer's repository into the bare repository `copy`, or clones it if

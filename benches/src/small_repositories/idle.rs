@@ -1,6 +1,6 @@
 //! Measures what a fleet costs while it has no clients.
 
-use super::{FleetShape, MEASURED, SPARE};
+use super::{FleetShape, MEASURED, SPARES};
 use crate::herd::fleet::LocalFleet;
 use crate::meter::{ResourceMeter, ratio};
 use crate::pushes::Figure;
@@ -35,7 +35,7 @@ pub(super) async fn measure(
     let rate = |total: f64| total / seconds;
 
     let memory = |pid: u32| cpu::read_memory_bytes(&pid.to_string(), "RssAnon:").as_i64();
-    let added_memory = memory(agent) - memory(fleet.agent_pid(SPARE)?);
+    let added_memory = memory(agent) - memory(fleet.agent_pid(SPARES[0])?);
     Ok(Figure::available([
         ("idle agent: file-system calls/s", calls.ok()),
         ("idle agent: CPU, ms/s", Some(rate(ms(agent_cpu)))),

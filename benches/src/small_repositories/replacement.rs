@@ -1,141 +1,212 @@
-//! Measures the evacuation of a fileserver to the spare one: first alone, then beside a client.
+//! Measures how fast a spare fileserver replaces one that is lost or evacuated.
+//!
+//! One replacement has three phases, each with other traffic and at most a quarter of the replicas.
 
-use super::seed::TINY;
-use super::{FleetShape, MAX_SAMPLE, MEASURED, POLL_INTERVAL, SPARE, in_parallel, wait_until};
+use super::clients::{Clients, Traffic};
+use super::{FleetShape, MAX_SAMPLE, POLL_INTERVAL, SEEDED, SPARES, in_parallel, seed, wait_until};
 use crate::herd::fleet::{LocalFleet, stdout_of};
-use crate::herd::percentile;
 use crate::meter::{ResourceMeter, ratio};
-use crate::pushes::writers::{Remote, Writers, git};
+use crate::pushes::writers::git;
 use crate::pushes::{Figure, per_second};
-use crate::{cpu, ms};
-use anyhow::Context as _;
+use crate::{cpu, ms, statistics};
+use anyhow::{Context as _, ensure};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
 use trued_db::Database;
 use trued_db::testing::read;
+use trued_model::Timestamp;
 
 const CONCURRENT_GIT_PROCESSES: usize = 4;
-/// Most pushes for one figure.
-const MAX_PUSHES: u32 = 2_000;
 
-pub(super) async fn measure(
-    mut fleet: LocalFleet,
+/// Keeps replicas off the spare fileservers.
+pub(super) fn reserve_spares(fleet: &LocalFleet) -> anyhow::Result<()> {
+    SPARES.iter().try_for_each(|spare| fleet.cli(["fileserver", "evacuate", spare]).map(drop))
+}
+
+pub(super) async fn measure_loss(
+    fleet: &LocalFleet,
     db: &Database,
     shape: &FleetShape,
 ) -> anyhow::Result<Vec<Figure>> {
-    eprintln!("pushing while idle");
-    let writer = Writers::create("single", 1, 1 + 2 * MAX_PUSHES)?;
-    let mut remote = writer.remote(&fleet.repository_field(TINY, "/clone_url")?);
-    // The first push opens connections and fills caches.
-    remote.time_pushes(1).await?;
-    let idle = push_for(&mut remote, shape.duration).await?;
-
-    eprintln!("evacuating");
-    fleet.cli(["fileserver", "serve", SPARE])?;
-    let counts = async || Ok(fleet.fileserver(SPARE)?["counts_for_replication"] == true);
-    wait_until("the spare fileserver", counts).await?;
-    let meter = ResourceMeter::start(db).await?;
-    let cpu_before = fleet.cpu_time();
-    let start = Progress::read(db).await?;
-    fleet.cli(["fileserver", "evacuate", MEASURED])?;
-    wait_until("the first copy", async || Ok(Progress::read(db).await?.copied > start.copied))
-        .await?;
-    let first = Progress::read(db).await?;
-    // Most of the work must be left, so that it outlasts the client's turn.
-    let alone = loop {
-        tokio::time::sleep(4 * POLL_INTERVAL).await;
-        let now = Progress::read(db).await?;
-        if first.at.elapsed() >= shape.duration || now.copied >= start.left / 3 {
-            break now;
-        }
-    };
-    let copied = alone.copied - start.copied;
-    let server_cpu = ms(fleet.cpu_time().saturating_sub(cpu_before)) / ratio(copied, 1);
-    let usage = meter.per_operation(db, copied).await?;
-
-    eprintln!("pushing during the evacuation");
-    let busy = push_for(&mut remote, first.at.elapsed()).await?;
-    let end = Progress::read(db).await?;
-    remote.verify().await?;
+    let spare = SPARES[0];
+    let start = Replacement::lose(fleet, db, SEEDED[0], spare);
+    let (replacement, mut figures) =
+        measure("loss", start, Traffic::SATURATING, fleet, shape).await?;
+    replacement.finish().await?;
 
     eprintln!("cloning with stock git");
-    // The rest of the evacuation would compete with git.
-    fleet.stop();
-    let mut sample = fleet.replicas_on_disk(SPARE);
+    let mut sample = fleet.replicas_on_disk(spare);
     sample.truncate(MAX_SAMPLE as usize);
     let stock = check_and_clone(&sample)?;
-
-    let [copies_alone, removals_alone] = alone.rates_since(&first);
-    let [copies_busy, removals_busy] = end.rates_since(&alone);
-    let mut figures = vec![
-        Figure::without_stock("time to the first copy, s", (first.at - start.at).as_secs_f64()),
-        Figure::new("copies/s (stock: git clone --mirror)", [copies_alone, stock.per_second]),
-        Figure::new("server CPU per copy, ms", [server_cpu, stock.cpu_ms]),
-    ];
-    figures.extend(Figure::available([
-        ("database CPU per copy, ms", usage.database_cpu_ms),
-        ("removals/s", Some(removals_alone)),
-        ("copies/s beside a client", Some(copies_busy)),
-        ("removals/s beside a client", Some(removals_busy)),
-    ]));
-    for (state, times) in [("while idle", &idle), ("in evacuation", &busy)] {
-        let rate = per_second(u32::try_from(times.len())?, times.iter().sum());
-        figures.push(Figure::without_stock(&format!("pushes/s {state}"), rate));
-        let name = format!("p95 of {} pushes {state}, ms", times.len());
-        figures.push(Figure::without_stock(&name, percentile(times, 95)));
-    }
-    let slowdown = percentile(&busy, 95) / percentile(&idle, 95);
-    figures.push(Figure::without_stock("p95 in evacuation / idle", slowdown));
+    // These are the first two figures of `measure`.
+    figures[0].stock = Some(stock.per_second);
+    figures[1].stock = Some(stock.cpu_ms);
     Ok(figures)
 }
 
-struct Progress {
-    at: Instant,
-    /// Complete replicas on the spare fileserver.
+pub(super) async fn measure_evacuation(
+    fleet: &LocalFleet,
+    db: &Database,
+    shape: &FleetShape,
+) -> anyhow::Result<Vec<Figure>> {
+    let start = Replacement::evacuate(fleet, db, SEEDED[1], SPARES[1]);
+    Ok(measure("evacuation", start, Traffic::BUSY_CLIENT, fleet, shape).await?.1)
+}
+
+/// Measures the replacement that `start` begins: beside light traffic, alone, and beside `heavy`.
+async fn measure<'a>(
+    scenario: &str,
+    start: impl Future<Output = anyhow::Result<Replacement<'a>>>,
+    heavy: Traffic,
+    fleet: &LocalFleet,
+    shape: &FleetShape,
+) -> anyhow::Result<(Replacement<'a>, Vec<Figure>)> {
+    let light_writers = Traffic::LIGHT.writers(scenario)?;
+    let heavy_writers = heavy.writers(scenario)?;
+    let calibrate =
+        |traffic, writers| Clients::calibrate(fleet, traffic, writers, seed::name, shape.duration);
+    let mut light = calibrate(Traffic::LIGHT, &light_writers).await?;
+    let mut heavy = calibrate(heavy, &heavy_writers).await?;
+
+    let replacement = start.await?;
+    let db = replacement.db;
+    wait_until("the first copy", async || Ok(replacement.copied().await? > 0)).await?;
+    let phase = async || replacement.observe(shape.duration, shape.replicas / 4).await;
+    let rate = async || Ok(phase().await?.per_second);
+    let beside_light = light.measure_beside(scenario, "copies/s", rate()).await?;
+
+    eprintln!("{scenario}: copying alone");
+    let meter = ResourceMeter::start(db).await?;
+    let cpu_before = fleet.cpu_time();
+    let alone = phase().await?;
+    let server_cpu =
+        ms(fleet.cpu_time().saturating_sub(cpu_before)) / ratio(alone.copied.max(1), 1);
+    let usage = meter.per_operation(db, alone.copied).await?;
+
+    let mut figures = Figure::available([
+        (&format!("{scenario}: copies/s alone"), Some(alone.per_second)),
+        (&format!("{scenario}: server CPU per copy, ms"), Some(server_cpu)),
+        (&format!("{scenario}: database CPU per copy, ms"), usage.database_cpu_ms),
+    ]);
+    figures.extend(beside_light);
+    figures.extend(heavy.measure_beside(scenario, "copies/s", rate()).await?);
+    Ok((replacement, figures))
+}
+
+/// The copying of every repository to a spare fileserver.
+pub(super) struct Replacement<'a> {
+    db: &'a Database,
+    replaced: &'static str,
+    spare: &'static str,
+    since: Timestamp,
+}
+
+struct Phase {
     copied: i64,
-    /// Replicas on the evacuated one.
-    left: i64,
-}
-
-impl Progress {
-    async fn read(db: &Database) -> trued_db::Result<Self> {
-        let sql = r"/* replacement::progress */
-            SELECT (SELECT count(*)
-                      FROM replicas
-                     WHERE fileserver_id = (SELECT id FROM fileservers WHERE name = $1)
-                       AND state = 'live'),
-                   (SELECT CAST(sum(c.value) AS BIGINT)
-                      FROM fileservers f
-                      JOIN counters c ON c.name = 'replicas@' || f.id
-                     WHERE f.name = $2)";
-        let (copied, left) = read(db, sql).bind(SPARE).bind(MEASURED).fetch_one().await?;
-        Ok(Self { at: Instant::now(), copied, left })
-    }
-
-    /// Returns the copies and the removals per second.
-    fn rates_since(&self, earlier: &Self) -> [f64; 2] {
-        let seconds = (self.at - earlier.at).as_secs_f64();
-        [self.copied - earlier.copied, earlier.left - self.left].map(|n| ratio(n, 1) / seconds)
-    }
-}
-
-/// Returns the latency of each push.
-async fn push_for(remote: &mut Remote<'_>, duration: Duration) -> anyhow::Result<Vec<Duration>> {
-    let started = Instant::now();
-    let mut times = Vec::new();
-    while started.elapsed() < duration && times.len() < MAX_PUSHES as usize {
-        times.push(remote.time_pushes(1).await?);
-    }
-    Ok(times)
-}
-
-struct StockClones {
     per_second: f64,
+}
+
+impl<'a> Replacement<'a> {
+    /// Kills the agent of `replaced`, and returns when the first copy has started.
+    pub(super) async fn lose(
+        fleet: &LocalFleet,
+        db: &'a Database,
+        replaced: &'static str,
+        spare: &'static str,
+    ) -> anyhow::Result<Self> {
+        let replacement = Self::prepare(fleet, db, replaced, spare).await?;
+        fleet.kill_agent(replaced)?;
+        let is_offline = async || Ok(fleet.fileserver(replaced)?["health"] == "offline");
+        wait_until("the loss to be noticed", is_offline).await?;
+        fleet.cli(["fileserver", "lost", replaced, "--reason", "benchmark", "--yes"])?;
+        wait_until("the first attempt", async || Ok(replacement.started_at().await?.is_some()))
+            .await?;
+        Ok(replacement)
+    }
+
+    async fn evacuate(
+        fleet: &LocalFleet,
+        db: &'a Database,
+        replaced: &'static str,
+        spare: &'static str,
+    ) -> anyhow::Result<Self> {
+        let replacement = Self::prepare(fleet, db, replaced, spare).await?;
+        fleet.cli(["fileserver", "evacuate", replaced])?;
+        Ok(replacement)
+    }
+
+    async fn prepare(
+        fleet: &LocalFleet,
+        db: &'a Database,
+        replaced: &'static str,
+        spare: &'static str,
+    ) -> anyhow::Result<Self> {
+        // Moves to the empty fileserver would count as copies.
+        fleet.cli(["policy", "set", "goals.disks-balance.mode=observe", "--yes"])?;
+        fleet.cli(["fileserver", "serve", spare])?;
+        let counts = async || Ok(fleet.fileserver(spare)?["counts_for_replication"] == true);
+        wait_until("the spare fileserver", counts).await?;
+        Ok(Self { db, replaced, spare, since: db.now().await? })
+    }
+
+    async fn started_at(&self) -> trued_db::Result<Option<Timestamp>> {
+        Ok(statistics::progress(self.db, "replicas-suffice", self.since).await?.started_at)
+    }
+
+    /// Counts the complete replicas on the spare fileserver.
+    async fn copied(&self) -> trued_db::Result<i64> {
+        let sql = r"/* replacement::copied */
+            SELECT count(*)
+              FROM replicas
+             WHERE fileserver_id = (SELECT id FROM fileservers WHERE name = $1)
+               AND state = 'live'";
+        read(self.db, sql).bind(self.spare).scalar().await
+    }
+
+    /// Waits until `duration` has passed, or `limit` more copies are complete.
+    async fn observe(&self, duration: Duration, limit: u32) -> anyhow::Result<Phase> {
+        let started = Instant::now();
+        let before = self.copied().await?;
+        loop {
+            tokio::time::sleep(2 * POLL_INTERVAL).await;
+            let copied = self.copied().await? - before;
+            let elapsed = started.elapsed();
+            if elapsed >= duration || copied >= limit.into() {
+                return Ok(Phase { copied, per_second: ratio(copied, 1) / elapsed.as_secs_f64() });
+            }
+        }
+    }
+
+    /// Waits for the last copy, and returns the time since the first one started. Fails if another
+    /// fileserver's health has changed meanwhile.
+    pub(super) async fn finish(&self) -> anyhow::Result<Duration> {
+        let sql = r"/* replacement::repositories */
+            SELECT count(*)
+              FROM repositories";
+        let total: i64 = read(self.db, sql).scalar().await?;
+        wait_until("the last copy", async || Ok(self.copied().await? >= total)).await?;
+        let started_at = self.started_at().await?.context("no attempt has started")?;
+        let duration = self.db.now().await?.since(started_at);
+
+        let sql = r"/* replacement::disturbed */
+            SELECT name
+              FROM fileservers
+             WHERE name <> $1 AND health_since > $2";
+        let disturbed: Vec<String> =
+            read(self.db, sql).bind(self.replaced).bind(self.since).scalars().await?;
+        ensure!(disturbed.is_empty(), "the health of {disturbed:?} changed during the copies");
+        Ok(duration)
+    }
+}
+
+pub(super) struct StockClones {
+    pub(super) per_second: f64,
     cpu_ms: f64,
 }
 
-fn check_and_clone(copies: &[PathBuf]) -> anyhow::Result<StockClones> {
+/// Checks the copies with `git fsck`, and measures `git clone --mirror` on them.
+pub(super) fn check_and_clone(copies: &[PathBuf]) -> anyhow::Result<StockClones> {
     in_parallel(copies, CONCURRENT_GIT_PROCESSES, |copy| {
         let fsck = stdout_of(git(copy).args(["--git-dir=.", "fsck", "--full"]));
         fsck.with_context(|| format!("{} is damaged", copy.display()))
@@ -145,7 +216,8 @@ fn check_and_clone(copies: &[PathBuf]) -> anyhow::Result<StockClones> {
     let cpu_before = cpu::own_and_reaped_cpu_time();
     let started = Instant::now();
     in_parallel(copies, CONCURRENT_GIT_PROCESSES, |copy| {
-        stdout_of(git(mirrors.path()).args(["clone", "-q", "--mirror", "--no-local"]).arg(copy))
+        let mirror = TempDir::new_in(mirrors.path())?.keep();
+        stdout_of(git(&mirror).args(["clone", "-q", "--mirror", "--no-local"]).arg(copy).arg("."))
     })?;
     let cpu = cpu::own_and_reaped_cpu_time().saturating_sub(cpu_before);
     Ok(StockClones {

@@ -118,12 +118,11 @@ impl Originals {
     }
 
     fn describe(&self, number: u32) -> SeededRepository {
-        let burst = number / BURST_SIZE;
-        let age = i64::from(burst) * BURST_STEP + i64::from(number) * ID_STEP;
+        let age = i64::from(number / BURST_SIZE) * BURST_STEP + i64::from(number) * ID_STEP;
         let is_fork = number.is_multiple_of(3) && number / 3 <= MAX_FORKS;
         SeededRepository {
             id: RepositoryId(self.tiny.0 - age),
-            name: format!("burst-{burst}/seeded-{number}"),
+            name: name(number),
             original: if is_fork { self.fork } else { self.tiny },
         }
     }
@@ -149,6 +148,11 @@ impl SeededRepository {
         let digest = trued_agent::metadata_digest(&replica)?;
         Ok(copy(RootLayout::fingerprint_file, &[("expected", json!(digest))])?)
     }
+}
+
+/// Returns the name of a seeded repository. They are numbered from 1.
+pub(super) fn name(number: u32) -> String {
+    format!("burst-{}/seeded-{number}", number / BURST_SIZE)
 }
 
 /// Copies a directory. Files that are already shared get another link.
