@@ -155,8 +155,9 @@ def healing_section():
     return f"""\
 ## Healing
 
-One spare fileserver replaces another. Light traffic is two pushes a second, and saturating traffic
-is 16 writers. Parentheses hold the figure without clients, or without healing.
+One spare fileserver replaces another. A third of the small replicas are forks, which cost more.
+Light traffic is two pushes a second, and saturating traffic is 16 writers. Parentheses hold the
+figure without clients, or without healing.
 
 {table(["Replacement", "Beside", "Rate", "Pushes/s", "Their p95, ms"], rows)}
 
