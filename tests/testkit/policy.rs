@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use trued_db::Database;
 use trued_model::revision::DefinitionFiles;
-use trued_revisions::{ActiveDefinitions, Definitions, set_values, testing};
+use trued_revisions::{Definitions, set_values, testing};
 
 /// Changes the policy of a fleet without a plan. Each method stores one revision, in which no goal
 /// waits for a confirmation, and panics if the database is down or another revision came first.
@@ -62,8 +62,7 @@ impl PolicyEditor {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         runtime.expect("build runtime").block_on(async {
             let db = Database::open(&self.database_url).await.expect("open database");
-            let active = ActiveDefinitions::load(&db).await.expect("load the definitions");
-            testing::install(&db, edit(&active.current())).await;
+            testing::edit(&db, edit).await;
             db.close().await;
         });
     }

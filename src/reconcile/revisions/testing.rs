@@ -13,23 +13,40 @@ use crate::{ActiveDefinitions, Author, Definitions, builtin_files, sql_engine};
 /// Stores the built-in files and `operator_files` as one new revision, without a review. Every goal
 /// gets an unlimited allowance.
 pub async fn install(db: &Database, operator_files: DefinitionFiles) -> ActiveDefinitions {
-    install_files(db, overlay(builtin_files(), &operator_files)).await
+    edit(db, |_| operator_files).await
+}
+
+/// Like [`install`], for files that derive from those in force. Panics instead of undoing a
+/// revision that is stored meanwhile.
+pub async fn edit(
+    db: &Database,
+    operator_files: impl FnOnce(&Definitions) -> DefinitionFiles,
+) -> ActiveDefinitions {
+    store(db, |current| overlay(builtin_files(), &operator_files(current))).await
 }
 
 /// Like [`install`], for the files in force with these values.
 pub async fn set(db: &Database, values: &[(&str, &str)]) -> ActiveDefinitions {
-    let active = ActiveDefinitions::load(db).await.expect("failed to load the definitions");
-    let current = active.current();
     let values = values.iter().map(|(key, value)| ((*key).to_owned(), Some((*value).to_owned())));
-    let operator = crate::set_values(&current, &values.collect()).expect("invalid value");
-    install_files(db, RevisionFiles { builtin: current.files.builtin.clone(), operator }).await
+    let files = |current: &Definitions| RevisionFiles {
+        builtin: current.files.builtin.clone(),
+        operator: crate::set_values(current, &values.collect()).expect("invalid value"),
+    };
+    store(db, files).await
 }
 
 /// Like [`install`], for a test that chooses the built-in files too.
 pub async fn install_files(db: &Database, files: RevisionFiles) -> ActiveDefinitions {
+    store(db, |_| files).await
+}
+
+async fn store(
+    db: &Database,
+    files: impl FnOnce(&Definitions) -> RevisionFiles,
+) -> ActiveDefinitions {
     let active = ActiveDefinitions::load(db).await.expect("failed to load the definitions");
     let current = active.current();
-    let proposed = Definitions::parse(current.revision + 1, files, sql_engine(db));
+    let proposed = Definitions::parse(current.revision + 1, files(&current), sql_engine(db));
     let mut new = new_revision(db, &current, &proposed, Author { actor: "test", reason: "test" });
     for allowance in new.allowances.values_mut() {
         *allowance = Some(i64::MAX);
