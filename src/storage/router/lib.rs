@@ -95,6 +95,9 @@ impl Router {
         let _ = self.push_coordinator.health_tracker.set(Arc::clone(&reads.health_tracker));
         let limits = Arc::new(ConcurrencyLimits::new(&self.settings, self.database.clone()));
         self.start_reports(shutdown, Arc::clone(&reads.health_tracker), Arc::clone(&limits));
+        let run_queue = Arc::clone(&limits.run_queue);
+        let db = self.database.clone();
+        shutdown.spawn("run queue", move |stop| Arc::clone(&run_queue).watch(db.clone(), stop));
 
         let credentials = CredentialCache::new(
             self.database.clone(),

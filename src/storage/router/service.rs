@@ -15,6 +15,7 @@ mod push;
 mod read;
 mod recheck;
 mod request;
+mod run_queue;
 mod telemetry;
 
 use std::sync::Arc;

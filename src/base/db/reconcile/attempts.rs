@@ -43,6 +43,18 @@ pub async fn live(db: &Database) -> Result<Vec<Attempt>> {
     db.read(sql).bind(known_steps()).fetch_all().await
 }
 
+/// Returns whether a live attempt copies a repository that has too few healthy replicas.
+pub async fn is_restoring(db: &Database) -> Result<bool> {
+    let sql = r"/* attempts::is_restoring */
+        SELECT EXISTS (
+          SELECT 1
+            FROM attempts a
+           WHERE a.source_id IS NOT NULL AND a.destination_id IS NOT NULL
+             AND (SELECT count(*) FROM healthy_replicas h WHERE h.repository_id = a.repository_id)
+               < (SELECT p.replication_factor FROM repositories p WHERE p.id = a.repository_id))";
+    db.read(sql).scalar().await
+}
+
 /// Returns the repositories that live attempts are modifying on a fileserver, including attempts
 /// with unknown steps. Avoids reading plans, because every inventory comparison calls it (about 30
 /// times per second in a large fleet).

@@ -84,6 +84,22 @@ async fn count_outcome(db: &Database, expected: &'static str) -> i64 {
 }
 
 on_each_engine! {
+    async fn only_copies_of_repositories_that_lack_replicas_are_restoring(db) {
+        let mut plans = setup(db, 1).await;
+        assert!(!attempts::is_restoring(db).await.unwrap(), "nothing is queued");
+        plans[0].1.source_id = plans[0].1.destination_id;
+        attempts::enqueue(db, &plans).await.unwrap();
+        assert!(attempts::is_restoring(db).await.unwrap());
+
+        execute(db, "UPDATE fileservers SET health = 'online', intent = 'evacuate'").await;
+        execute(db, "UPDATE repositories SET replication_factor = 2").await;
+        assert!(!attempts::is_restoring(db).await.unwrap(), "an evacuation");
+        execute(db, "UPDATE fileservers SET health = 'offline'").await;
+        assert!(attempts::is_restoring(db).await.unwrap());
+        execute(db, "UPDATE attempts SET source_id = NULL").await;
+        assert!(!attempts::is_restoring(db).await.unwrap(), "a check");
+    }
+
     async fn plan_is_queued_once(db) {
         let plans = setup(db, 3).await;
         assert_eq!(attempts::enqueue(db, &plans).await.unwrap().len(), 3);

@@ -1,6 +1,7 @@
 //! The concurrency layer: rejects requests beyond a limit or the client's share of it at once.
 //!
 //! While the database is slow, writes also wait for one of a few slots, or are shed unstarted.
+//! While replicas are restored on an overloaded machine, all requests wait for a CPU.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -14,6 +15,7 @@ use trued_runtime::fair_share::{self, FairPermit, FairSemaphore, LimitReached};
 use trued_runtime::memory::{MemoryBudget, hold};
 
 use super::authorization::AuthorizedRequest;
+use super::run_queue::RunQueueLimit;
 use super::{GitCall, GitResponse, Next, Rejection};
 use crate::RouterSettings;
 
@@ -37,6 +39,7 @@ pub(crate) struct ConcurrencyLimits {
     authorized: FairSemaphore,
     /// Limits the requests that write, under backpressure.
     writing: FairSemaphore,
+    pub(crate) run_queue: Arc<RunQueueLimit>,
     memory: MemoryBudget,
     database: Database,
 }
@@ -52,6 +55,7 @@ impl ConcurrencyLimits {
                 usize::MAX,
                 settings.max_concurrent_requests,
             ),
+            run_queue: Arc::new(RunQueueLimit::new(settings.max_concurrent_requests)),
             memory: settings.memory.clone(),
             database,
         }
@@ -82,6 +86,7 @@ impl ConcurrencyLimits {
         mut request: AuthorizedRequest,
         next: Next<AuthorizedRequest>,
     ) -> Result<GitResponse, Rejection> {
+        self.run_queue.admit(&request.context.client).await;
         // First, so that waiting writes hold nothing that reads need.
         let mut write_permit = None;
         if request.call.is_write() {
