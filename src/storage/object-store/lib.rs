@@ -1,4 +1,4 @@
-//! Directory and S3 storage for backups and Git LFS objects, on top of [`object_store`].
+//! Directory and S3 storage for backups and Git LFS objects.
 //!
 //! A write is atomic: an object appears complete and synced, or not at all. Transfers are streamed.
 //! Keys are `/`-separated paths that trued builds itself, never from a name that a client chose.
@@ -26,8 +26,7 @@ use object_store::aws::AmazonS3Builder;
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
 use object_store::{
-    GetOptions, GetRange, GetResult, ObjectStore, ObjectStoreExt as _, PutMode, RetryConfig,
-    WriteMultipart,
+    GetOptions, GetRange, ObjectStore, ObjectStoreExt as _, PutMode, RetryConfig, WriteMultipart,
 };
 use std::fmt;
 use std::io;
@@ -35,7 +34,9 @@ use std::path::PathBuf;
 use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
-use trued_model::{ByteSize, Timestamp};
+use tokio::io::AsyncReadExt as _;
+use tokio_util::io::ReaderStream;
+use trued_model::ByteSize;
 use trued_runtime::body::ByteStream;
 use trued_runtime::http::TrustedRoots;
 
@@ -45,6 +46,8 @@ const MIN_PART_BYTES: u64 = 5 << 20;
 const DEFAULT_PART_BYTES: u64 = 16 << 20;
 /// A directory is written chunk by chunk, so its parts are no larger than a chunk from the network.
 const DIRECTORY_PART_BYTES: u64 = 64 << 10;
+/// Bytes per read from a directory. Each read is a task on the blocking pool.
+const READ_BYTES: usize = 64 << 10;
 /// Bytes that the HTTP client buffers for one request to S3.
 const S3_BUFFER_SIZE: ByteSize = ByteSize::mib(1);
 /// Most parts that S3 accepts in one upload.
@@ -88,7 +91,7 @@ impl StoreUrl {
     /// chunk that it returns.
     pub fn download_memory(&self, size: ByteSize) -> usize {
         match self {
-            Self::Directory(_) => 0,
+            Self::Directory(_) => size.as_usize().min(READ_BYTES),
             Self::S3 { .. } => size.min(S3_BUFFER_SIZE).as_usize(),
         }
     }
@@ -168,8 +171,6 @@ pub struct StoredObject {
     /// The full key, relative to the store.
     pub key: String,
     pub size: ByteSize,
-    /// Time of the write, by the store's clock.
-    pub modified_at: Timestamp,
 }
 
 /// A directory or an S3 prefix. Cheap to clone.
@@ -205,13 +206,6 @@ enum Connection {
 }
 
 impl Connection {
-    fn objects(&self) -> &dyn ObjectStore {
-        match self {
-            Self::Directory(directory) => &directory.files,
-            Self::S3(bucket) => bucket.as_ref(),
-        }
-    }
-
     /// Checks that the directory or bucket is there.
     async fn check_present(&self) -> Result<(), StoreError> {
         match self {
@@ -224,21 +218,13 @@ impl Connection {
         }
     }
 
-    /// Converts the result of a request for one object. Returns `None` if the store is there and
-    /// the object is not.
+    /// Converts the result of a request to S3 for one object. Returns `None` if the bucket is there
+    /// and the object is not.
     async fn found<T>(&self, result: object_store::Result<T>) -> Result<Option<T>, StoreError> {
         match result {
             Err(error) if s3_client::is_no_such_key(&error) => Ok(None),
             Err(object_store::Error::NotFound { .. }) => self.check_present().await.map(|()| None),
             other => Ok(Some(other?)),
-        }
-    }
-
-    /// Checks that a finished listing is complete. That of a vanished directory ends silently.
-    async fn check_listing(&self) -> Result<(), StoreError> {
-        match self {
-            Self::Directory(directory) => directory.check_unchanged().await,
-            Self::S3(_) => Ok(()),
         }
     }
 }
@@ -375,14 +361,13 @@ impl Store {
     /// Returns an object's size, or `None` if it does not exist.
     pub async fn size(&self, key: &str) -> Result<Option<ByteSize>, StoreError> {
         let connection = self.connect().await?;
-        let metadata = connection.found(connection.objects().head(&key.into()).await).await?;
-        Ok(metadata.map(|metadata| ByteSize::new(metadata.size)))
-    }
-
-    async fn get(&self, key: &str, options: GetOptions) -> Result<GetResult, StoreError> {
-        let connection = self.connect().await?;
-        let object = connection.objects().get_opts(&key.into(), options).await;
-        connection.found(object).await?.ok_or_else(|| StoreError::NotFound(key.to_owned()))
+        Ok(match &connection {
+            Connection::Directory(directory) => directory.read(key, 0).await?.map(|(size, _)| size),
+            Connection::S3(bucket) => {
+                let metadata = connection.found(bucket.head(&key.into()).await).await?;
+                metadata.map(|metadata| ByteSize::new(metadata.size))
+            }
+        })
     }
 
     /// Reads a whole object into memory.
@@ -390,12 +375,21 @@ impl Store {
     /// # Errors
     /// Returns [`StoreError::NotFound`], or [`StoreError::Mismatch`] if it exceeds `limit`.
     pub async fn read(&self, key: &str, limit: ByteSize) -> Result<Bytes, StoreError> {
-        let max_bytes = limit.as_u64();
-        let object = self.get(key, GetOptions::default()).await?;
-        if object.meta.size > max_bytes {
-            return Err(StoreError::Mismatch(format!("{key} is larger than {max_bytes} bytes")));
+        let too_large =
+            || StoreError::Mismatch(format!("{key} is larger than {} bytes", limit.as_u64()));
+        let (size, mut body) = self.download(key, 0).await?;
+        if size > limit {
+            return Err(too_large());
         }
-        Ok(object.bytes().await?)
+        let mut content = Vec::with_capacity(size.as_usize());
+        while let Some(chunk) = body.try_next().await? {
+            // The store may send more than it announced.
+            if content.len() + chunk.len() > limit.as_usize() {
+                return Err(too_large());
+            }
+            content.extend_from_slice(&chunk);
+        }
+        Ok(content.into())
     }
 
     /// Returns whether an object exists and has exactly this content.
@@ -414,40 +408,54 @@ impl Store {
         key: &str,
         offset: u64,
     ) -> Result<(ByteSize, ByteStream), StoreError> {
-        let range = (offset > 0).then_some(GetRange::Offset(offset));
-        let options = GetOptions { range, ..GetOptions::default() };
-        let object = self.get(key, options).await?;
-        let size = ByteSize::new(object.meta.size);
-        let body = object.into_stream().map_err(|error| io::Error::other(StoreError::from(error)));
-        Ok((size, body.boxed()))
+        let not_found = || StoreError::NotFound(key.to_owned());
+        let connection = self.connect().await?;
+        let (size, body) = match &connection {
+            Connection::Directory(directory) => {
+                let (size, file) = directory.read(key, offset).await?.ok_or_else(not_found)?;
+                let file =
+                    tokio::fs::File::from_std(file).take(size.as_u64().saturating_sub(offset));
+                let body = ReaderStream::with_capacity(file, size.as_usize().clamp(1, READ_BYTES));
+                (size, body.map_err(|error| StoreError::Unavailable(error.to_string())).boxed())
+            }
+            Connection::S3(bucket) => {
+                let range = (offset > 0).then_some(GetRange::Offset(offset));
+                let options = GetOptions { range, ..GetOptions::default() };
+                let object = bucket.get_opts(&key.into(), options).await;
+                let object = connection.found(object).await?.ok_or_else(not_found)?;
+                (ByteSize::new(object.meta.size), object.into_stream().err_into().boxed())
+            }
+        };
+        Ok((size, body.map_err(io::Error::other).boxed()))
     }
 
     /// Lists all objects below a prefix of whole path segments, in no particular order.
     pub fn list(&self, prefix: &str) -> BoxStream<'static, Result<StoredObject, StoreError>> {
         let store = self.clone();
-        let prefix = Path::from(prefix);
+        let prefix = prefix.to_owned();
         let listing = async move {
-            let connection = store.connect().await?;
-            let objects = connection.objects().list(Some(&prefix)).err_into::<StoreError>();
-            // After the last object, yield an error if the listing turns out to be incomplete.
-            let end = stream::once(async move { connection.check_listing().await.err().map(Err) });
-            Ok::<_, StoreError>(objects.chain(end.filter_map(std::future::ready)))
+            let objects = match store.connect().await? {
+                Connection::Directory(directory) => return Ok(directory.list(prefix)),
+                Connection::S3(bucket) => bucket.list(Some(&prefix.into())),
+            };
+            let objects = objects.err_into().map_ok(|object| StoredObject {
+                key: object.location.into(),
+                size: ByteSize::new(object.size),
+            });
+            Ok::<_, StoreError>(objects.boxed())
         };
-        let objects = stream::once(listing).try_flatten().map_ok(|object| StoredObject {
-            key: object.location.into(),
-            size: ByteSize::new(object.size),
-            modified_at: Timestamp::from_millis(object.last_modified.timestamp_millis()),
-        });
-        objects.boxed()
+        stream::once(listing).try_flatten().boxed()
     }
 
     /// Returns the sorted names of the path segments directly below `prefix` that have children.
     pub async fn subdirectories(&self, prefix: &str) -> Result<Vec<String>, StoreError> {
-        let connection = self.connect().await?;
-        let listing = connection.objects().list_with_delimiter(Some(&prefix.into())).await?;
-        connection.check_listing().await?;
-        let mut names: Vec<String> =
-            listing.common_prefixes.iter().filter_map(Path::filename).map(Into::into).collect();
+        let mut names = match self.connect().await? {
+            Connection::Directory(directory) => directory.subdirectories(prefix).await?,
+            Connection::S3(bucket) => {
+                let listing = bucket.list_with_delimiter(Some(&prefix.into())).await?;
+                listing.common_prefixes.iter().filter_map(Path::filename).map(Into::into).collect()
+            }
+        };
         names.sort();
         Ok(names)
     }
@@ -455,12 +463,20 @@ impl Store {
     /// Deletes an object. A missing object is not an error.
     pub async fn delete(&self, key: &str) -> Result<(), StoreError> {
         let connection = self.connect().await?;
-        connection.found(connection.objects().delete(&key.into()).await).await.map(drop)
+        match &connection {
+            Connection::Directory(directory) => directory.delete(key).await.map(drop),
+            Connection::S3(bucket) => {
+                connection.found(bucket.delete(&key.into()).await).await.map(drop)
+            }
+        }
     }
 
     /// Deletes all objects below a prefix of whole path segments, and returns their total size.
     /// After a failure, some may already be gone.
     pub async fn delete_prefix(&self, prefix: &str) -> Result<ByteSize, StoreError> {
+        if let Connection::Directory(directory) = self.connect().await? {
+            return directory.delete(prefix).await;
+        }
         let deletions = self.list(prefix).map_ok(|object| {
             let store = self.clone();
             async move { store.delete(&object.key).await.map(|()| object.size) }
@@ -469,9 +485,6 @@ impl Store {
         let mut deleted = ByteSize::ZERO;
         while let Some(size) = deletions.try_next().await? {
             deleted += size;
-        }
-        if let Connection::Directory(directory) = self.connect().await? {
-            directory.delete_leftovers(prefix).await?;
         }
         Ok(deleted)
     }

@@ -131,7 +131,7 @@ async fn a_directory_that_vanishes_during_an_operation_is_unavailable() {
     let Connection::Directory(opened) = &connection else { unreachable!() };
     let errors = [
         opened.write("a/b/c", chunks(b"x"), PutMode::Overwrite).await.unwrap_err(),
-        connection.found(connection.objects().head(&"a".into()).await).await.unwrap_err(),
+        opened.read("a", 0).await.unwrap_err(),
     ];
     assert!(errors.iter().all(|error| matches!(error, StoreError::Unavailable(_))), "{errors:?}");
     assert!(!directory.path().exists());
@@ -146,6 +146,54 @@ async fn a_listing_fails_if_its_directory_vanishes() {
     listing.try_next().await.unwrap().unwrap();
     fs::remove_dir_all(directory.path()).unwrap();
     assert!(matches!(listing.try_next().await, Err(StoreError::Unavailable(_))));
+}
+
+#[tokio::test]
+async fn no_link_leads_out_of_a_directory() {
+    for link in ["a", "a/b", "a/b/c", "a/b/c/x"] {
+        let directory = tempfile::tempdir().unwrap();
+        let outside = tempfile::tempdir().unwrap();
+        let victims = open(&outside);
+        victims.put("a/b/c/x", "secret".into()).await.unwrap();
+        let store = open(&directory);
+        let path = directory.path().join(link);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        std::os::unix::fs::symlink(outside.path().join(link), &path).unwrap();
+
+        assert!(store.read("a/b/c/x", ByteSize::mib(1)).await.is_err(), "{link}");
+        assert!(!matches!(store.size("a/b/c/x").await, Ok(Some(_))), "{link}");
+        assert!(!store.try_copy("a/b/c/x", "copy").await.unwrap(), "{link}");
+        assert!(!matches!(store.list("a/b").try_next().await, Ok(Some(_))), "{link}");
+        let _ = store.put("a/b/c/y", "planted".into()).await;
+        let _ = store.delete_prefix("a/b").await;
+        let _ = store.delete("a/b/c/x").await;
+        store.delete_prefix("a").await.unwrap();
+
+        assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 0, "{link}");
+        let kept: Vec<_> =
+            victims.list("a").map_ok(|object| object.key).try_collect().await.unwrap();
+        assert_eq!(kept, ["a/b/c/x"], "{link}");
+    }
+}
+
+#[tokio::test]
+async fn strange_entries_are_no_objects_and_block_nothing() {
+    let directory = tempfile::tempdir().unwrap();
+    let store = open(&directory);
+    for number in 0..600 {
+        fs::create_dir_all(directory.path().join(format!("a/{}", number % 3))).unwrap();
+        fs::write(directory.path().join(format!("a/{}/{number}", number % 3)), "x").unwrap();
+    }
+    let path = directory.path().join("a");
+    rustix::fs::mkfifoat(rustix::fs::CWD, path.join("fifo"), rustix::fs::Mode::RWXU).unwrap();
+    std::os::unix::fs::symlink(".", path.join("loop")).unwrap();
+    fs::create_dir_all(path.join("deep/".repeat(100))).unwrap();
+
+    assert!(matches!(store.read("a/fifo", ByteSize::mib(1)).await, Err(StoreError::NotFound(_))));
+    assert!(store.size("a/../a/0/0").await.is_err());
+    assert_eq!(store.subdirectories("a").await.unwrap(), ["0", "1", "2", "deep"]);
+    assert_eq!(store.list("a").try_collect::<Vec<_>>().await.unwrap().len(), 600);
+    assert_eq!(store.delete_prefix("a").await.unwrap(), ByteSize::new(600));
 }
 
 #[tokio::test]
