@@ -18,7 +18,7 @@ use parking_lot::RwLock;
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce};
 use ring::{hkdf, hmac};
 use serde::Serialize;
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, IgnoredAny};
 use tokio::time::Instant;
 use trued_model::recovery_key::{KeyId, Sealed};
 
@@ -270,7 +270,7 @@ impl RecoveryKeys {
         let json = serde_json::to_string(content).map_err(|_| SignError::Encoding)?;
         let fields = json.strip_prefix('{').filter(|fields| *fields != "}");
         let fields = fields.ok_or(SignError::Encoding)?;
-        let mac = STANDARD.encode(hmac::sign(&key.signer(purpose), &message(identity, fields)));
+        let mac = STANDARD.encode(tag(&key.signer(purpose), identity, fields));
         Ok(format!("{SIGNATURE_START}{}:{mac}{SIGNATURE_END}{fields}", key.id))
     }
 
@@ -281,27 +281,46 @@ impl RecoveryKeys {
         identity: &str,
         document: &[u8],
     ) -> serde_json::Result<Opened<T>> {
-        let Some((signature, fields)) = split_document(document) else {
-            let content = serde_json::from_slice(document)?;
-            return Ok(Opened::Unauthentic { content, reason: Unauthentic::Unsigned });
-        };
-        let content = serde_json::from_str(&format!("{{{fields}"))?;
-        Ok(match self.verify(purpose, &message(identity, fields), signature) {
+        let content = parse(document)?;
+        Ok(match self.verify(purpose, identity, document) {
             Ok(key) => Opened::Authentic { content, key },
             Err(reason) => Opened::Unauthentic { content, reason },
         })
     }
 
-    fn verify(
+    /// Like [`Self::open`] and [`Opened::accept`], but allocates nothing for a document that is not
+    /// accepted. Use it for documents that may be large.
+    pub fn open_accepted<T: DeserializeOwned>(
         &self,
         purpose: Purpose,
-        message: &[u8],
-        signature: &str,
+        identity: &str,
+        document: &[u8],
+        allow_unauthenticated: bool,
+    ) -> serde_json::Result<Result<T, Unauthentic>> {
+        match self.verify(purpose, identity, document) {
+            Err(reason) if !allow_unauthenticated || reason == Unauthentic::Forged => {
+                // Damage must not be reported as a missing signature.
+                serde_json::from_slice::<IgnoredAny>(document).map(|_| Err(reason))
+            }
+            _ => parse(document).map(Ok),
+        }
+    }
+
+    /// Returns the key that signed a document.
+    pub fn verify(
+        &self,
+        purpose: Purpose,
+        identity: &str,
+        document: &[u8],
     ) -> Result<KeyId, Unauthentic> {
+        let (signature, fields) = split_document(document).ok_or(Unauthentic::Unsigned)?;
         let (id, mac) = KeyId::split(signature).ok_or(Unauthentic::Forged)?;
         let key = self.find(&id).ok_or(Unauthentic::UnknownKey(id))?;
         let mac = STANDARD.decode(mac).map_err(|_| Unauthentic::Forged)?;
-        hmac::verify(&key.signer(purpose), message, &mac).map_err(|_| Unauthentic::Forged)?;
+        // Only `hmac::verify` compares in constant time, and it would need a copy of the document.
+        let signer = key.signer(purpose);
+        let expected = hmac::sign(&signer, tag(&signer, identity, fields).as_ref());
+        hmac::verify(&signer, &mac, expected.as_ref()).map_err(|_| Unauthentic::Forged)?;
         Ok(key.id)
     }
 
@@ -340,7 +359,17 @@ fn split_document(document: &[u8]) -> Option<(&str, &str)> {
     str::from_utf8(document).ok()?.strip_prefix(SIGNATURE_START)?.split_once(SIGNATURE_END)
 }
 
+fn parse<T: DeserializeOwned>(document: &[u8]) -> serde_json::Result<T> {
+    match split_document(document) {
+        Some((_, fields)) => serde_json::from_str(&format!("{{{fields}")),
+        None => serde_json::from_slice(document),
+    }
+}
+
 /// The length keeps bytes from moving between the identity and the fields.
-fn message(identity: &str, fields: &str) -> Vec<u8> {
-    format!("{}:{identity}{fields}", identity.len()).into_bytes()
+fn tag(signer: &hmac::Key, identity: &str, fields: &str) -> hmac::Tag {
+    let mut context = hmac::Context::with_key(signer);
+    context.update(format!("{}:{identity}", identity.len()).as_bytes());
+    context.update(fields.as_bytes());
+    context.sign()
 }

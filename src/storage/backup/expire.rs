@@ -2,6 +2,7 @@
 //! gone, and can be repeated.
 
 use crate::{BackupError, ListedPoint, RepositoryBackup, if_usable};
+use serde::Deserialize;
 use std::collections::HashSet;
 use trued_model::{ByteSize, Timestamp};
 
@@ -47,9 +48,20 @@ impl RepositoryBackup {
 
     /// Returns `None` if the point's manifest is corrupt.
     async fn name_at(&self, point: &ListedPoint) -> Result<Option<String>, BackupError> {
+        /// Skips the lists of a manifest, which a forger could make expensive to parse.
+        #[derive(Deserialize)]
+        struct Header {
+            info: Named,
+        }
+        #[derive(Deserialize)]
+        struct Named {
+            name: String,
+        }
+
         // Unsigned chains expire too, and a forged name affects only the unsigned index.
-        let backup = self.clone().allowing_unauthenticated(true);
-        Ok(if_usable(backup.manifest(point.id).await)?.map(|manifest| manifest.info.name))
+        let document = if_usable(self.manifest_document(point.id).await)?;
+        let header = document.and_then(|text| serde_json::from_slice::<Header>(&text).ok());
+        Ok(header.map(|header| header.info.name))
     }
 
     /// Deletes incomplete points that were started before `before`. Returns their size.

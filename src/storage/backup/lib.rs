@@ -39,7 +39,9 @@ pub use identity::IdentityMarkers;
 pub use manifest::{Manifest, PointId, RepositoryInfo};
 pub use write::NewPoint;
 
+use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
+use serde::de::DeserializeOwned;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -51,10 +53,10 @@ use trued_object_store::lfs::{LfsDirectory, LfsObject, LfsOid};
 use trued_object_store::{Digest, Store, StoreError, verify};
 use trued_runtime::body::ByteStream;
 use trued_runtime::clock;
-use trued_runtime::recovery_key::{Opened, Purpose, RecoveryKeys, SignError, Unauthentic};
+use trued_runtime::recovery_key::{Purpose, RecoveryKeys, SignError, Unauthentic};
 
-/// Limits the size of a manifest or a ref list. Allows several million refs or LFS objects.
-const MAX_METADATA_SIZE: ByteSize = ByteSize::mib(512);
+/// Limits the objects that list refs or LFS objects, of which it allows several million.
+const MAX_LIST_SIZE: ByteSize = ByteSize::mib(512);
 /// How far in the future a point may be dated without having to prove it.
 const MAX_CLOCK_SKEW: Duration = Duration::from_mins(10);
 
@@ -270,8 +272,9 @@ impl RepositoryBackup {
         let corrupt = |reason: &str| {
             BackupError::reading(point, &key, StoreError::Mismatch(reason.to_owned()))
         };
-        let opened = self.open_manifest(point).await?;
-        let manifest = match opened.accept(self.allows_unauthenticated) {
+        let document = self.manifest_document(point).await?;
+        let opened = self.open::<Manifest>(Purpose::Manifest, &key, &document);
+        let manifest = match opened.map_err(|error| corrupt(&error.to_string()))? {
             Ok(manifest) => manifest,
             Err(forged @ Unauthentic::Forged) => return Err(corrupt(&forged.to_string())),
             Err(reason) => return Err(BackupError::Unauthentic { key, reason }),
@@ -286,21 +289,30 @@ impl RepositoryBackup {
     /// Returns whether the point's manifest stays authentic if all earlier keys are deleted.
     pub async fn is_signed_with_current_key(&self, point: PointId) -> Result<bool, BackupError> {
         let current = self.keys.signing_key()?;
-        let opened = self.open_manifest(point).await?;
-        Ok(matches!(opened, Opened::Authentic { key, .. } if key == current))
+        let document = self.manifest_document(point).await?;
+        let key = self.point_key(point, "manifest");
+        Ok(self.keys.verify(Purpose::Manifest, &key, &document) == Ok(current))
     }
 
-    async fn open_manifest(&self, point: PointId) -> Result<Opened<Manifest>, BackupError> {
+    /// Returns the text of a manifest, which anyone may have written.
+    async fn manifest_document(&self, point: PointId) -> Result<Bytes, BackupError> {
         let key = self.point_key(point, "manifest");
-        let stored = self.store.read(&key, MAX_METADATA_SIZE).await;
+        let stored = self.store.read(&key, MAX_LIST_SIZE).await;
         (self.progress)(0);
 
         let reading_error = |error| BackupError::reading(point, &key, error);
         let corrupt = |reason: &str| reading_error(StoreError::Mismatch(reason.to_owned()));
         let stored = stored.map_err(reading_error)?;
-        let document = manifest::without_hash(&stored).map_err(corrupt)?;
-        let opened = self.keys.open(Purpose::Manifest, &key, document);
-        opened.map_err(|error| corrupt(&error.to_string()))
+        Ok(stored.slice_ref(manifest::without_hash(&stored).map_err(corrupt)?))
+    }
+
+    fn open<T: DeserializeOwned>(
+        &self,
+        purpose: Purpose,
+        key: &str,
+        document: &[u8],
+    ) -> serde_json::Result<Result<T, Unauthentic>> {
+        self.keys.open_accepted(purpose, key, document, self.allows_unauthenticated)
     }
 
     /// Returns the newest usable manifest among `points`, which are ordered by time.
@@ -351,13 +363,16 @@ impl RepositoryBackup {
     /// Returns [`BackupError::Corrupt`] if the list is missing or damaged.
     pub async fn refs(&self, manifest: &Manifest) -> Result<RefSnapshot, BackupError> {
         let key = self.point_key(manifest.id, "refs");
-        let refs = self.store.read(&key, MAX_METADATA_SIZE).await.and_then(|text| {
-            if Digest::of(&text) != manifest.refs {
-                return Err(StoreError::Mismatch("its hash differs from the manifest".to_owned()));
-            }
-            RefSnapshot::parse(&text, manifest.info.object_format)
-                .map_err(|error| StoreError::Mismatch(error.to_string()))
-        });
+        let refs =
+            self.store.read(&key, manifest.refs.size.min(MAX_LIST_SIZE)).await.and_then(|text| {
+                if Digest::of(&text) != manifest.refs {
+                    return Err(StoreError::Mismatch(
+                        "its hash differs from the manifest".to_owned(),
+                    ));
+                }
+                RefSnapshot::parse(&text, manifest.info.object_format)
+                    .map_err(|error| StoreError::Mismatch(error.to_string()))
+            });
         refs.map_err(|error| BackupError::reading(manifest.id, &key, error))
     }
 

@@ -4,10 +4,11 @@
 //! the version of the record, and the record has the number of purges. A reader notices a deleted
 //! or replayed object, unless everything that was written later is gone too.
 
-use crate::{BackupError, MAX_METADATA_SIZE, RepositoryBackup, if_usable};
+use crate::{BackupError, MAX_LIST_SIZE, RepositoryBackup, if_usable};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
+use trued_model::ByteSize;
 use trued_model::record::RepositoryRecord;
 use trued_object_store::StoreError;
 use trued_object_store::lfs::LfsOid;
@@ -17,6 +18,8 @@ const RECORD: &str = "record";
 const PURGED_LFS: &str = "purged-lfs";
 /// Marks the removal of a backup without a usable record, such as an unsigned one.
 const REMOVED: &str = "removed";
+/// No agent accepts a larger record. It leaves room for tens of thousands of former names.
+const MAX_RECORD_SIZE: ByteSize = ByteSize::mib(8);
 
 #[derive(Serialize, Deserialize)]
 struct StoredRecord {
@@ -140,13 +143,13 @@ impl RepositoryBackup {
 
     async fn read_signed<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>, BackupError> {
         let key = self.key(name);
-        let document = match self.store.read(&key, MAX_METADATA_SIZE).await {
+        let limit = if name == RECORD { MAX_RECORD_SIZE } else { MAX_LIST_SIZE };
+        let document = match self.store.read(&key, limit).await {
             Err(StoreError::NotFound(_)) => return Ok(None),
             Err(StoreError::Mismatch(_)) => return Err(BackupError::Altered { key }),
             other => other?,
         };
-        let opened = self.keys.open(Purpose::Marker, &key, &document);
-        match opened.map(|opened| opened.accept(self.allows_unauthenticated)) {
+        match self.open(Purpose::Marker, &key, &document) {
             Ok(Ok(content)) => Ok(Some(content)),
             Ok(Err(Unauthentic::Forged)) | Err(_) => Err(BackupError::Altered { key }),
             Ok(Err(reason)) => Err(BackupError::Unauthentic { key, reason }),

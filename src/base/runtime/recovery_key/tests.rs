@@ -112,3 +112,21 @@ fn short_key_is_rejected() {
     let error = RecoveryKeys::parse("# comment\r\n\nc2hvcnQ=\n").unwrap_err();
     assert_eq!(error, InvalidKeyFile { line: 3 });
 }
+
+#[test]
+fn unaccepted_document_is_not_deserialized() {
+    struct Unreachable;
+    impl<'de> serde::Deserialize<'de> for Unreachable {
+        fn deserialize<D: serde::Deserializer<'de>>(_: D) -> Result<Self, D::Error> {
+            panic!("a forged document was parsed")
+        }
+    }
+    let keys = RecoveryKeys::from_secret([1; 32]);
+    let content = serde_json::json!({ "a": 1 });
+    let moved = keys.sign(Purpose::Marker, "another", &content).unwrap();
+    for document in [moved, content.to_string()] {
+        let opened =
+            keys.open_accepted::<Unreachable>(Purpose::Marker, "x", document.as_bytes(), false);
+        assert!(opened.unwrap().is_err());
+    }
+}
