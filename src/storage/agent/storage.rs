@@ -6,6 +6,7 @@
 
 mod commit_graph;
 mod derived;
+mod foreign_packs;
 mod fork;
 mod import;
 mod inspect;

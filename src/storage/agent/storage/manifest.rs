@@ -92,7 +92,8 @@ pub(super) fn list_files(repository: &Path) -> Result<packs::ObjectListing, RpcE
     }
     // The packs are listed last, so that they cover the commit-graph.
     let indexes = derived::list_indexes(repository);
-    let mut objects = packs::scan(repository)?;
+    // A salvage needs what remains, and every other destination checks the connectivity.
+    let mut objects = packs::scan_readable(repository)?;
     // A transfer downloads the indexes first, before the source replaces them.
     objects.files.splice(..0, indexes);
     Ok(objects)

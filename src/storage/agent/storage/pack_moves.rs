@@ -113,7 +113,13 @@ fn move_packs(from: &Path, mut files: Vec<String>, to: &Path) -> Result<(), RpcE
     remove_with_extension(to, &packs, MOVING)
 }
 
-fn delete_files(directory: &Path, packs: &BTreeSet<String>) -> Result<(), RpcError> {
+pub(super) fn remove_multi_pack_index(directory: &Path) -> Result<(), RpcError> {
+    let names = disk::list_names(directory)?;
+    let indexes = names.iter().filter(|name| name.starts_with("multi-pack-index"));
+    disk::remove_files(&indexes.map(|name| directory.join(name)).collect::<Vec<_>>())
+}
+
+pub(super) fn delete_files(directory: &Path, packs: &BTreeSet<String>) -> Result<(), RpcError> {
     // The markers must be durable before the first file is deleted, and remain until the last
     // deletion is durable.
     create_markers(directory, packs, MOVING)?;

@@ -21,11 +21,11 @@ use trued_git::pack::PackHeader;
 use trued_model::ByteSize;
 use trued_model::base::SharedBase;
 use trued_model::fleet::ObjectFormat;
-use trued_model::wire::{ManifestFile, PackStats, RpcError};
+use trued_model::wire::{ManifestFile, PackStats, RpcError, RpcErrorCode};
 use trued_pack::NewPack;
 
 /// Extensions of the files that belong to a pack and are transferred with it.
-const PACK_EXTENSIONS: &[&str] = &["pack", "idx", "rev", "bitmap", "mtimes"];
+pub(super) const PACK_EXTENSIONS: &[&str] = &["pack", "idx", "rev", "bitmap", "mtimes"];
 /// The first bytes of a pack index of version 2. Version 1 has no signature.
 const INDEX_SIGNATURE: &[u8] = b"\xfftOc";
 /// Offset of the last of the 256 four-byte counters in an index's fan-out table.
@@ -51,9 +51,22 @@ pub(super) struct ObjectListing {
     pub(super) linked: BTreeSet<String>,
     /// All object files with their sizes, packs first.
     pub(super) files: Vec<ManifestFile>,
+    /// The first entry that cannot be what its name says.
+    fault: Option<RpcError>,
 }
 
 impl ObjectListing {
+    /// Notes corruption, and returns `None` for it.
+    fn skip_corrupt<T>(&mut self, result: Result<T, RpcError>) -> Result<Option<T>, RpcError> {
+        match result {
+            Err(error) if error.code == RpcErrorCode::Corrupt => {
+                self.fault.get_or_insert(error);
+                Ok(None)
+            }
+            other => other.map(Some),
+        }
+    }
+
     /// Paths of the loose objects, relative to the repository.
     pub(super) fn loose_paths(&self) -> impl Iterator<Item = &String> {
         self.files.iter().map(|file| &file.path).filter(|path| !path.starts_with("objects/pack/"))
@@ -182,8 +195,14 @@ pub(super) fn is_object_path(path: &str) -> bool {
     })
 }
 
-/// Lists object files. A symlink or a pack with a non-standard name counts as corruption.
+/// Lists the object files with standard names. A symlink or an unreadable one is corruption.
 pub(super) fn scan(repository: &Path) -> Result<ObjectListing, RpcError> {
+    let mut objects = scan_readable(repository)?;
+    objects.fault.take().map_or(Ok(objects), Err)
+}
+
+/// Like [`scan`], but skips the bad entries.
+pub(super) fn scan_readable(repository: &Path) -> Result<ObjectListing, RpcError> {
     let mut objects = ObjectListing::default();
     let root = repository.join("objects");
     let mut fanout_dirs = Vec::new();
@@ -225,7 +244,8 @@ fn scan_directory(
     directory: &str,
     into: &mut ObjectListing,
 ) -> Result<(), RpcError> {
-    let files = list_object_directory(&repository.join(directory))?;
+    let listed = into.skip_corrupt(list_object_directory(&repository.join(directory)))?;
+    let files = listed.unwrap_or_default();
     let incomplete = pack_moves::incomplete(&files);
     into.replaced.append(&mut pack_files::stems_with_extension(&files, pack_moves::REPLACED));
     // Most replicas have no `.keep` file. The length of a pack's name gives the object format.
@@ -233,7 +253,7 @@ fn scan_directory(
     if let Some(stem) = kept.iter().find(|stem| is_pack_name(stem)) {
         let is_sha1 = stem.len() == "pack-".len() + ObjectFormat::Sha1.hex_len();
         let format = if is_sha1 { ObjectFormat::Sha1 } else { ObjectFormat::Sha256 };
-        let found = base::of_replica(repository, format)?;
+        let found = into.skip_corrupt(base::of_replica(repository, format))?.flatten();
         into.base = found.filter(|base| !into.replaced.contains(&base.pack));
     }
     for name in files {
@@ -242,23 +262,17 @@ fn scan_directory(
         }
         let path = format!("{directory}/{name}");
         if !is_object_path(&path) {
-            let is_misnamed_pack =
-                Path::new(&name).extension().is_some_and(|extension| extension == "pack");
-            if is_misnamed_pack {
-                return Err(corrupt_error(format!("{path} is not a valid pack name")));
-            }
             continue;
         }
 
         let full = repository.join(&path);
         let metadata = match fs::symlink_metadata(&full) {
-            Ok(metadata) => metadata,
+            Ok(metadata) if metadata.is_file() => Ok(metadata),
+            Ok(_) => Err(corrupt_error(format!("{path} is not a regular file"))),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => continue,
-            Err(error) => return Err(read_error(&format!("cannot inspect {path}"), &error)),
+            Err(error) => Err(read_error(&format!("cannot inspect {path}"), &error)),
         };
-        if !metadata.is_file() {
-            return Err(corrupt_error(format!("{path} is not a regular file")));
-        }
+        let Some(metadata) = into.skip_corrupt(metadata)? else { continue };
 
         match path.strip_prefix("objects/pack/").and_then(|name| name.split_once('.')) {
             // Either file counts, so that the trailer check notices if the other is missing.
@@ -295,11 +309,12 @@ pub(super) fn check_trailers(
     Ok(())
 }
 
-fn check_pack_against_index(
+/// Returns the pack's trailer.
+pub(super) fn check_pack_against_index(
     directory: &Path,
     stem: &str,
     format: ObjectFormat,
-) -> Result<(), RpcError> {
+) -> Result<Vec<u8>, RpcError> {
     let hash_len = format.hex_len() / 2;
     let index_path = directory.join(format!("{stem}.idx"));
     verify_checksum(&index_path, format).map_err(|failure| with_subject("the index", &failure))?;
@@ -324,7 +339,7 @@ fn check_pack_against_index(
                 .to_owned(),
         ));
     }
-    Ok(())
+    Ok(trailer)
 }
 
 /// Creates a temporary directory with a pack and its index, read-only like those that git writes.

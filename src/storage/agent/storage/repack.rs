@@ -19,6 +19,7 @@ mod top_up;
 mod unreached;
 
 use super::objects::{self, GIT_TIMEOUT, GitContext, exit_error, lines, process_error};
+use super::pack_moves::remove_multi_pack_index;
 use super::packs::{self, ObjectListing};
 use super::shared_files::{SharedFiles, diagnose_shared_files};
 use super::{commit_graph, derived, is_pinned, pack_moves, replica_dir, sanitize};
@@ -137,6 +138,7 @@ impl<'a> Repacker<'a> {
         let format = self.format;
         disk::blocking(move || derived::remove_corrupt(&path, format)).await?;
 
+        super::foreign_packs::tidy(self.context, format, Duration::ZERO).await?;
         let found = self.scan().await?;
         let initial_packs = found.packs.len();
         let initial_loose = found.loose;
@@ -587,12 +589,6 @@ fn files_without_mtimes(objects: &ObjectListing) -> Vec<String> {
         None => !path.starts_with("objects/pack/"),
     };
     paths().filter(is_undated).map(str::to_owned).collect()
-}
-
-fn remove_multi_pack_index(directory: &Path) -> Result<(), RpcError> {
-    let names = disk::list_names(directory)?;
-    let indexes = names.iter().filter(|name| name.starts_with("multi-pack-index"));
-    disk::remove_files(&indexes.map(|name| directory.join(name)).collect::<Vec<_>>())
 }
 
 fn format_summary(packs: usize, loose: i64, after: &ObjectListing) -> String {

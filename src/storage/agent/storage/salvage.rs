@@ -379,7 +379,7 @@ impl ObjectFiles {
             if !fs::symlink_metadata(replica).is_ok_and(|metadata| metadata.is_dir()) {
                 continue;
             }
-            let objects = match packs::scan(replica) {
+            let objects = match packs::scan_readable(replica) {
                 Err(error) if error.code == RpcErrorCode::Corrupt => continue,
                 result => result?,
             };

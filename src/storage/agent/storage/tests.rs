@@ -14,5 +14,6 @@ mod pruning;
 mod quarantine;
 mod self_healing;
 mod small_copy;
+mod stock_maintenance;
 mod support;
 mod transfer;

@@ -6,7 +6,7 @@
 
 use super::objects::{self, GitContext};
 use super::shared_files::{SharedFiles, diagnose_shared_files};
-use super::{derived, packs, replica_dir, sanitize};
+use super::{derived, foreign_packs, packs, replica_dir, sanitize};
 use crate::store::{OperationContext, ReplicaStore};
 use crate::{disk, identity};
 use trued_git::refs::RefSnapshot;
@@ -66,6 +66,17 @@ async fn inspect(
         shared.check_indexes(store, work).await?;
     }
 
+    let context = GitContext {
+        git: &store.git,
+        repository: &replica.path,
+        lock: None,
+        cancel: &work.cancel,
+        on_progress: None,
+    };
+    let progress = work.cpu_progress("checking whether incomplete packs are needed");
+    let watched = GitContext { on_progress: Some(&progress), ..context };
+    foreign_packs::tidy(watched, replica.format, foreign_packs::ABANDONED_AFTER).await?;
+
     work.report("measuring");
     let path = replica.path.clone();
     let format = replica.format;
@@ -96,13 +107,6 @@ async fn inspect(
     .await?;
 
     work.report("checking ref tips");
-    let context = GitContext {
-        git: &store.git,
-        repository: &replica.path,
-        lock: None,
-        cancel: &work.cancel,
-        on_progress: None,
-    };
     let missing = objects::missing(context, &refs.tips()).await?;
     if let [first, rest @ ..] = missing.as_slice() {
         let message = format!("refs point to missing objects: {first} and {} more", rest.len());
