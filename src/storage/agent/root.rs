@@ -85,9 +85,12 @@ pub(super) fn create_root(root: &Path) -> Result<(), AgentError> {
 /// Reads the root's owner. Returns `None` if `fleet.json` is missing.
 pub(super) fn owner(layout: &RootLayout) -> io::Result<Option<RootOwner>> {
     match std::fs::read(layout.fleet_file()) {
-        Ok(bytes) => serde_json::from_slice(&bytes)
-            .map(Some)
-            .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error)),
+        Ok(bytes) => serde_json::from_slice(&bytes).map(Some).map_err(|_| {
+            let message = "fleet.json is damaged, so the owner of the replicas is unknown; restore \
+                           the file from a snapshot, or empty the root directory and start the \
+                           agent as a new disk";
+            io::Error::new(io::ErrorKind::InvalidData, message)
+        }),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(error),
     }

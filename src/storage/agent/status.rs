@@ -224,6 +224,15 @@ mod tests {
     use super::*;
 
     #[test]
+    fn damaged_fleet_file_is_named_with_its_remedy() {
+        let root = tempfile::tempdir().unwrap();
+        let layout = RootLayout::new(root.path());
+        std::fs::write(layout.fleet_file(), [0; 80]).unwrap();
+        let message = root::owner(&layout).unwrap_err().to_string();
+        assert!(message.contains("fleet.json is damaged") && message.contains("restore the file"));
+    }
+
+    #[test]
     fn reports_missing_or_replaced_root() {
         let directory = tempfile::tempdir().unwrap();
         let layout = RootLayout::new(directory.path());
