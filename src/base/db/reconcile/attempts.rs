@@ -55,6 +55,18 @@ pub async fn is_restoring(db: &Database) -> Result<bool> {
     db.read(sql).scalar().await
 }
 
+/// Returns whether a repair has rebuilt the repository from remains or a backup since then.
+pub async fn was_restored(db: &Database, id: RepositoryId, since: Timestamp) -> Result<bool> {
+    let sql = r"/* attempts::was_restored */
+        SELECT EXISTS (SELECT 1
+                         FROM attempt_history
+                        WHERE repository_id = $1
+                          AND finished_at >= $2
+                          AND step = $3
+                          AND outcome = 'succeeded')";
+    db.read(sql).bind(id).bind(since).bind(Step::Restore.as_str()).scalar().await
+}
+
 /// Returns the repositories that live attempts are modifying on a fileserver, including attempts
 /// with unknown steps. Avoids reading plans, because every inventory comparison calls it (about 30
 /// times per second in a large fleet).

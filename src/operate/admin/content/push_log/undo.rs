@@ -16,6 +16,7 @@ use trued_api_types::{
     PushUndoResult, UndoOutcome, UndoPushRequest, UndoPushResponse, UndoPushesRequest,
     UndoPushesResponse,
 };
+use trued_db::reconcile::attempts;
 use trued_db::report::rows::PushState;
 use trued_db::serving::pushes::{self, CommandFilter, LogFilter, PushRecord};
 use trued_model::audit::AuditAction;
@@ -213,8 +214,15 @@ impl Undo<'_> {
 
         let actor = operator.name.clone();
         let order = UndoOrder { actor, pushed: updates, skip_moved, dry_run };
-        let result = admin.storage.undo(repository.id, order).await;
-        let result = result.map_err(|error| explain(&subject, error));
+        let pushed_at = pushes.last().map(|oldest| oldest.opened_at).unwrap_or_default();
+        let result = match admin.storage.undo(repository.id, order).await {
+            Err(UndoError::ObjectsGone(names))
+                if attempts::was_restored(&admin.db, repository.id, pushed_at).await? =>
+            {
+                Err(lost_in_restore(&subject, &repository.name, &names))
+            }
+            result => result.map_err(|error| explain(&subject, error)),
+        };
 
         let change = Change::new(&admin.db, &operator.name, reason, dry_run);
         let record = async {
@@ -280,6 +288,17 @@ fn explain(subject: &str, error: UndoError) -> AdminError {
         }
         UndoError::Update(error) => refused(error.to_string()),
     }
+}
+
+fn lost_in_restore(subject: &str, repository: &str, names: &[RefName]) -> AdminError {
+    let message = format!(
+        "cannot undo {subject}: the repository has since lost every replica, and its restore \
+         brought back only the objects that its refs reach: {}",
+        name_list(names)
+    );
+    AdminError::refused(message).hint(format!(
+        "push them again from a clone, or from an earlier point of `trued backup list {repository}`"
+    ))
 }
 
 fn name_list(names: &[RefName]) -> String {
