@@ -7,7 +7,8 @@
 --
 -- The delay gives operators time to recover a replica that was removed by mistake. A quarantined
 -- replica is kept for as long as its repository has no healthy replica, and for another :age after
--- such a repository is removed. Only the oldest entry for each replica is returned.
+-- such a repository is removed. Only the oldest entry for each replica is returned. A purge would
+-- preempt the scrub that it has requested, so it waits for that.
 SELECT q.repository_id, q.fileserver_id, 10 AS priority, q.path, q.bytes, q.since,
        'quarantined: ' || q.reason AS reason
   FROM quarantine q
@@ -22,4 +23,7 @@ SELECT q.repository_id, q.fileserver_id, 10 AS priority, q.path, q.bytes, q.sinc
         OR EXISTS (SELECT 1 FROM replicas r JOIN fileservers g ON g.id = r.fileserver_id
                     WHERE r.repository_id = q.repository_id AND r.state IN ('live', 'leaving')
                       AND r.in_sync AND r.verified_at IS NOT NULL
-                      AND g.health = 'online' AND g.empty_since IS NULL));
+                      AND g.health = 'online' AND g.empty_since IS NULL))
+   AND NOT EXISTS (SELECT 1 FROM replica_details s
+                    WHERE s.repository_id = q.repository_id AND s.scrubbed_at + 0 = 0
+                      AND s.in_sync AND s.online AND s.state IN ('live', 'leaving'));

@@ -66,3 +66,19 @@ fn rot_after_a_clean_check_fails_at_most_two_full_or_shallow_clones_and_heals() 
         });
     }
 }
+
+#[test]
+#[ignore = "runs with --full"]
+fn quarantined_copy_is_purged_after_the_scrub_that_its_purge_requests() {
+    let up = LocalFleet::start(&["--fileservers", "3"]);
+    let source = trued_testkit::source::small(&up.sources(), "site", 2);
+    up.run_ok(&["repo", "import", source.to_str().unwrap()]);
+    up.policy().set_goal("replicas-not-excess", &["param.grace=1ms"]);
+    up.policy().set_goal("quarantine-purged", &["param.age=1ms"]);
+    up.run_ok(&["repo", "set", "site", "--replicas", "2", "--reason", "test"]);
+    wait_until("the copy is purged", secs(120), || {
+        let why = up.json(&["why", "site"]).to_string();
+        let is_purged = why.contains("passes the scrub") && why.contains(" freed");
+        if is_purged { Ok(()) } else { Err(why) }
+    });
+}

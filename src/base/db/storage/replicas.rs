@@ -126,7 +126,8 @@ async fn try_record(
     Ok(WriteOutcome::Written)
 }
 
-/// `+ 0` forces a lookup by the IDs in `$1`. The planner expects 100 rows of any JSON.
+/// `+ 0` forces a lookup by the IDs in `$1`. The planner expects 100 rows of any JSON. A new
+/// copy counts as scrubbed, because its agent has checked every object.
 const RECORD: &str = r"/* replicas::record */
     UPDATE replicas
        SET state = CASE WHEN $3 THEN 'live' ELSE replicas.state END,
@@ -134,6 +135,7 @@ const RECORD: &str = r"/* replicas::record */
                            WHEN $3 THEN (SELECT now FROM clock)
                            ELSE replicas.state_since
                          END,
+           scrubbed_at = CASE WHEN $3 THEN (SELECT now FROM clock) ELSE replicas.scrubbed_at END,
            checksum = {sqlite: unhex(t.checksum)} {postgres: decode(t.checksum, 'hex')},
            checksum_key = t.checksum_key,
            in_sync = t.in_sync,

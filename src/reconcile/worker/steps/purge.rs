@@ -18,8 +18,10 @@ use crate::snapshot::{StepEndpoints, reachable_endpoint};
 use std::time::{Duration, Instant};
 use trued_db::storage::guards::WriteOutcome;
 use trued_db::storage::purges::{self, PendingPurge, PurgeDecision};
+use trued_db::storage::scrubs;
 use trued_db::topology::fileservers;
 use trued_model::id::FileserverId;
+use trued_model::step::Step;
 use trued_model::units::format_rounded_size;
 use trued_model::wire::{PurgeRequest, PurgeTarget, calls};
 
@@ -59,6 +61,16 @@ pub(super) async fn run(step: StepContext<'_>) -> StepResult {
         PurgeDecision::NeedsOperator(reason) => return Err(StepOutcome::failed(reason)),
         PurgeDecision::StaleEpoch => return Err(StepOutcome::superseded()),
     };
+
+    // A checksum covers only refs. What a rule forbids or what holds a secret must go regardless.
+    let is_optional = plan.step == Step::Purge && ctx.rules.allow(fileserver_id);
+    if is_optional
+        && !confirmed.is_empty()
+        && !scrubs::require_evidence(&worker.database, purge, &confirmed).await?
+    {
+        let reason = "the copy is kept until another replica passes the scrub that was requested";
+        return Err(StepOutcome::Unavailable(reason.into()));
+    }
 
     // The purge is authorized, so pushes need not wait for the deletion.
     ctx.resume_pushes().await;

@@ -22,6 +22,9 @@ use trued_runtime::http::TrustedRoots;
 use trued_testkit::agent::assessment;
 use trued_testkit::on_each_engine;
 
+const SCRUB_ALL: &str =
+    "UPDATE replicas SET scrubbed_at = (SELECT now FROM clock) RETURNING repository_id";
+
 /// Creates four healthy replicas with a replication factor of three. Tests remove the fourth.
 async fn over_replicated(scratch: ScratchDatabase) -> WorkerTestFleet {
     fleet(scratch, 5, 4).await
@@ -436,6 +439,9 @@ on_each_engine! {
         fleet.set_checksum(2, Some(sum(1)));
         let subject = Subject::Replica(fleet.repository.id, fleet.ids[3]);
         let plan = fleet.plan(Step::Purge, None, 4);
+        fleet.enqueue_plan("unchecked", subject.clone(), plan.clone()).await;
+        assert!(fleet.run_until_idle().await.message.contains("passes the scrub"));
+        fleet.query_i64(SCRUB_ALL).await;
         fleet.enqueue_plan("another-goal", subject, plan).await;
         assert_eq!(fleet.run_until_idle().await.outcome, "succeeded");
         assert_eq!(fleet.on_disk(4), None);
@@ -467,6 +473,7 @@ on_each_engine! {
         );
         assert_eq!(fleet.on_disk(4), Some(Some(sum(7))));
         fleet.name(4, "a/b");
+        fleet.query_i64(SCRUB_ALL).await;
         fleet.clear_findings().await;
         fleet.enqueue(Step::Purge, None, 4).await;
         assert_eq!(
@@ -514,10 +521,37 @@ on_each_engine! {
         let Ended { outcome, message } = fleet.run_until_idle().await;
         assert!(outcome == "stale" && message.contains("no healthy replica"), "{message}");
         fleet.query_i64("UPDATE replicas SET in_sync = TRUE RETURNING repository_id").await;
+        fleet.query_i64(SCRUB_ALL).await;
         fleet.enqueue_plan("purged-2", subject, plan).await;
         assert_eq!(fleet.run_until_idle().await.outcome, "succeeded");
         assert_eq!(counts(&fleet).await, (3, 0));
         assert!(fleet.disks.lock().unwrap().quarantined.is_empty());
+    }
+
+    // Runs in CI.
+    async fn good_copy_is_purged_only_after_a_recent_full_check_of_another(scratch) {
+        let mut fleet = over_replicated(scratch).await;
+        let stale = "UPDATE replicas SET scrubbed_at = (SELECT now FROM clock) - 90000000 \
+                     RETURNING repository_id";
+        fleet.query_i64(stale).await;
+        fleet.enqueue(Step::Remove, None, 4).await;
+        assert_eq!(fleet.run_until_idle().await.outcome, "succeeded");
+        let plan =
+            Plan { path: Some("quarantine/1-0.git".into()), ..fleet.plan(Step::Purge, None, 4) };
+        for goal in ["first", "again"] {
+            fleet.enqueue_plan(goal, fleet.replica_subject(4), plan.clone()).await;
+            let Ended { message, .. } = fleet.run_until_idle().await;
+            assert!(message.contains("passes the scrub"), "{message}");
+            assert_eq!(counts(&fleet).await, (3, 1));
+            assert_eq!(fleet.query_i64("SELECT count(*) FROM replicas WHERE scrubbed_at = 0").await, 1);
+        }
+
+        // A new copy's own check counts.
+        fleet.enqueue(Step::Replicate, Some(1), 5).await;
+        assert_eq!(fleet.run_until_idle().await.outcome, "succeeded");
+        fleet.enqueue_plan("checked", fleet.replica_subject(4), plan).await;
+        assert_eq!(fleet.run_until_idle().await.outcome, "succeeded");
+        assert_eq!(counts(&fleet).await, (4, 0));
     }
 
     async fn verified_rebuild_allows_purging_quarantined_predecessor(scratch) {
@@ -541,6 +575,7 @@ on_each_engine! {
             "the rebuilt replica must be verified first"
         );
         fleet.query_i64("UPDATE replicas SET verified_at = 1 RETURNING repository_id").await;
+        fleet.query_i64(SCRUB_ALL).await;
         fleet.enqueue_plan("purged", fleet.replica_subject(1), plan).await;
         assert_eq!(fleet.run_until_idle().await.outcome, "succeeded");
         assert_eq!(counts(&fleet).await, (2, 0));
