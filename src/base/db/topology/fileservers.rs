@@ -452,6 +452,7 @@ pub async fn record_status(
         r"/* fileservers::record_status */
           UPDATE fileservers
              SET start_id = $2,
+                 root_changed_at = CASE WHEN seen_root_id <> $3 THEN $13 ELSE root_changed_at END,
                  seen_root_id = $3,
                  capacity = $4,
                  disk_used = $5,

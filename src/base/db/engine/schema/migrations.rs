@@ -7,18 +7,25 @@ use sqlx::migrate::{Migration, MigrationType, Migrator};
 
 use crate::Engine;
 
-const MIGRATIONS: &[MigrationSource] = &[MigrationSource {
-    version: 100,
-    description: "baseline",
-    files: &[
-        SqlFile::Shared(include_str!("../../../../../migrations/0100_baseline/tables.sql")),
-        SqlFile::PerEngine {
-            postgres: include_str!("../../../../../migrations/0100_baseline/postgres.sql"),
-            sqlite: include_str!("../../../../../migrations/0100_baseline/sqlite.sql"),
-        },
-        SqlFile::Shared(include_str!("../../../../../migrations/0100_baseline/views.sql")),
-    ],
-}];
+const MIGRATIONS: &[MigrationSource] = &[
+    MigrationSource {
+        version: 100,
+        description: "baseline",
+        files: &[
+            SqlFile::Shared(include_str!("../../../../../migrations/0100_baseline/tables.sql")),
+            SqlFile::PerEngine {
+                postgres: include_str!("../../../../../migrations/0100_baseline/postgres.sql"),
+                sqlite: include_str!("../../../../../migrations/0100_baseline/sqlite.sql"),
+            },
+            SqlFile::Shared(include_str!("../../../../../migrations/0100_baseline/views.sql")),
+        ],
+    },
+    MigrationSource {
+        version: 200,
+        description: "evidence",
+        files: &[SqlFile::Shared(include_str!("../../../../../migrations/0200_evidence.sql"))],
+    },
+];
 
 /// Text in shared files, and its replacement on SQLite. Like the files, these rules determine the
 /// checksums of released migrations, so a new rule must not match any of them.
