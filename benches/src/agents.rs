@@ -241,6 +241,7 @@ async fn status(State(agents): AgentsState, Path(name): Path<String>) -> Respons
         locks_removed: 0,
         bytes_per_second: 0,
         highest_repository: RepositoryId(0),
+        time: None,
         saturation: None,
         traffic: trued_model::traffic::TrafficStatus::default(),
         self_test_error: None,

@@ -23,6 +23,7 @@ mod conformance;
 mod content_api;
 mod corruption;
 mod crashes;
+mod database_clock;
 mod demo;
 mod dependencies;
 mod deploy_guide;

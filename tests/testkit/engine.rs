@@ -2,6 +2,8 @@
 
 use std::process::Command;
 use trued_db::scratch::with_database_name;
+use trued_db::testing::BulkTransaction;
+use trued_db::{Database, Engine};
 
 /// Turns each `async fn NAME(scratch)` into the tests `NAME::on_sqlite` and `NAME::on_postgres`,
 /// which pass it a `ScratchDatabase`. The second is always marked `#[ignore]`, and the first if the
@@ -80,6 +82,34 @@ fn remove(server: &str, name: &str) {
     for kind in ["goals", "dashboards"].iter().filter(|_| !oid.trim().is_empty()) {
         psql(server, &format!("DROP ROLE IF EXISTS trued_{kind}_{}", oid.trim()));
     }
+}
+
+/// Makes the database's clock run so many seconds ahead of the machine's. Fails if the database is
+/// unavailable or busy.
+#[allow(clippy::disallowed_types, reason = "the statements are the test's own")]
+pub fn set_clock_error(url: &str, seconds: i64) -> Result<(), String> {
+    let set = async {
+        let db = Database::open(url).await?;
+        let mut tx = BulkTransaction::begin(&db).await?;
+        let [prepare, create, now] = match tx.engine() {
+            Engine::Sqlite => ["DROP VIEW clock", "CREATE", "unixepoch('subsec')"],
+            Engine::Postgres => [
+                "SET LOCAL lock_timeout = 500",
+                "CREATE OR REPLACE",
+                "extract(epoch FROM clock_timestamp())",
+            ],
+        };
+        let view = format!(
+            "{create} VIEW clock AS SELECT CAST(({now} + {seconds}) * 1000 AS BIGINT) AS now"
+        );
+        tx.query(prepare).execute().await?;
+        tx.query(sqlx::AssertSqlSafe(view)).execute().await?;
+        tx.commit().await?;
+        db.close().await;
+        Ok::<_, trued_db::DatabaseError>(())
+    };
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    runtime.expect("build runtime").block_on(set).map_err(|error| error.to_string())
 }
 
 /// Runs a statement with `psql` and returns its output.

@@ -7,6 +7,7 @@ pub mod budgets;
 pub mod candidates;
 pub mod change_probes;
 pub mod circuit_breakers;
+pub mod clock_state;
 pub mod findings;
 pub mod goals;
 pub mod history;

@@ -19,6 +19,9 @@ pub const OFFLINE: &str = "offline";
 pub const REBUILT: &str = "rebuilt";
 /// Breaker that blocks deletions under a recovered policy, until an admin approves it.
 pub const RECOVERED: &str = "recovered";
+/// Breaker that blocks deletions while the database's clock is in doubt. An admin's approval
+/// accepts the new time.
+pub const CLOCK: &str = "clock";
 
 /// Consecutive evaluations without the cause after which a goal's breaker resets.
 pub const RESET_AFTER_EVALUATIONS: i64 = 3;
@@ -109,8 +112,8 @@ pub fn max_past_grace(fileservers: i64) -> i64 {
 /// Stored state of a circuit breaker.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CircuitBreaker {
-    /// One of `start`, `partitioned`, `offline`, `rebuilt`, `recovered`, `rack:<name>`,
-    /// `goal:<name>` or `removals:<goal>`.
+    /// One of `start`, `partitioned`, `offline`, `rebuilt`, `recovered`, `clock`,
+    /// `rack:<name>`, `goal:<name>` or `removals:<goal>`.
     pub name: String,
     /// When the cause was first observed.
     pub since: Timestamp,

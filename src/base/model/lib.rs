@@ -11,6 +11,7 @@ pub mod branch_rules;
 pub mod checksum;
 pub mod circuit_breaker;
 pub mod client;
+pub mod clock_state;
 pub mod contents;
 pub mod cron;
 pub mod debug_rule;

@@ -1,5 +1,6 @@
 //! The only place that reads the system clock. Decision logic takes timestamps as arguments.
 
+use nix::time::ClockId;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -14,6 +15,17 @@ use trued_model::Timestamp;
 pub fn now() -> Timestamp {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     Timestamp::EPOCH + since
+}
+
+/// Returns the time since the machine started. It cannot be set, and unlike an [`Instant`] it
+/// advances while the machine is suspended.
+pub fn boot_time() -> Duration {
+    #[cfg(target_os = "linux")]
+    let clock = ClockId::CLOCK_BOOTTIME;
+    // On macOS, this is the one that counts suspension.
+    #[cfg(not(target_os = "linux"))]
+    let clock = ClockId::CLOCK_MONOTONIC;
+    clock.now().map(Duration::from).unwrap_or_default()
 }
 
 /// The database's clock, extrapolated from its latest reading. It advances even if the system clock

@@ -344,6 +344,7 @@ fn status(name: &str, number: u8) -> AgentStatus {
         locks_removed: 0,
         bytes_per_second: 0,
         highest_repository: trued_model::id::RepositoryId(0),
+        time: None,
         saturation: None,
         traffic: trued_model::traffic::TrafficStatus::default(),
         self_test_error: None,

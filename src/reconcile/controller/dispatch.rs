@@ -157,6 +157,7 @@ pub(super) async fn run(shared: Arc<ControllerContext>, stop: CancellationToken)
 /// Whether a round would do nothing. After an error, the round runs and reports it.
 async fn is_idle(shared: &ControllerContext) -> bool {
     shared.reachability().is_some_and(|heartbeats| heartbeats.unreachable.is_empty())
+        && !shared.clock_check.is_holding().await
         && findings::is_dispatch_idle(&shared.database).await.unwrap_or(false)
 }
 
@@ -268,14 +269,23 @@ async fn decide(
     }
 
     let considered = selected.len();
-    let now = db.now().await?;
+    let time = crate::clock_check::check(shared).await?;
+    let now = time.now;
     let load_fleet = load_fleet_view(shared, fileservers, &selected, running, &mut state.outflow);
     let (fleet, started) = tokio::try_join!(load_fleet, state.starts.counts(db, now))?;
     let recent_sources = state.recent_sources.counts(Instant::now());
     let mut fleet = FleetView { recent_sources, rule_results, ..fleet };
     let selected = state.rules.relational.admit(shared, &mut fleet, selected);
-    let Screened { unblocked: ready, held } =
+    let Screened { unblocked: mut ready, held } =
         hold_blocked(shared, selected, &fleet, breakers).await?;
+    if !time.allows_deletions() {
+        // The clock may have stepped since the breakers were checked.
+        let repairs = shared.repairs();
+        ready.retain(|finding| {
+            let repair = finding.repair.as_ref().and_then(|name| repairs.get(name));
+            repair.is_none_or(|repair| !repair.step.may_delete())
+        });
+    }
     if ready.is_empty() {
         return Ok(RoundStats { considered, deferred: held, ..RoundStats::default() });
     }

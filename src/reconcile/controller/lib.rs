@@ -26,6 +26,7 @@ use trued_runtime::clock::{self, DatabaseClock};
 use trued_runtime::recovery_key::RecoveryKeys;
 use trued_runtime::shutdown::Shutdown;
 
+mod clock_check;
 pub mod dispatch;
 pub mod distribution;
 pub mod evaluate;
@@ -42,6 +43,7 @@ pub(crate) mod testing;
 #[cfg(test)]
 mod tests;
 
+use clock_check::ClockCheck;
 use dispatch::circuit_breakers::Reachability;
 use metrics::ControllerMetrics;
 pub use settings::{
@@ -98,6 +100,7 @@ struct ControllerContext {
     /// Events that trigger evaluations.
     events: watch::Sender<evaluate::triggers::EventTimes>,
     clock: DatabaseClock,
+    clock_check: ClockCheck,
     /// Notified every second while drains or the usage of owners need to be counted.
     counting_due: tokio::sync::Notify,
 }
@@ -124,6 +127,7 @@ impl Controller {
         spawn_loop("evaluate", |shared, stop| evaluate::run(shared, stop).boxed());
         spawn_loop("dispatch", |shared, stop| dispatch::run(shared, stop).boxed());
         spawn_loop("expiry", |shared, stop| housekeeping::expiry::run(shared, stop).boxed());
+        spawn_loop("misdated", |shared, stop| housekeeping::misdated::run(shared, stop).boxed());
         spawn_loop("background-scan", |shared, stop| {
             evaluate::background_scan::run(shared, stop).boxed()
         });
@@ -182,6 +186,7 @@ impl Controller {
             reachability: Mutex::new(None),
             events: watch::Sender::default(),
             clock: DatabaseClock::default(),
+            clock_check: ClockCheck::default(),
             counting_due: tokio::sync::Notify::new(),
         };
         Arc::new(context)

@@ -25,13 +25,13 @@ use trued_model::id::FileserverId;
 use trued_model::wire::AgentStatus;
 use trued_rpc::{AgentClient, CallError};
 
-use crate::ControllerContext;
 use crate::distribution::description::DescriptionDistributor;
 use crate::distribution::expected::ExpectedState;
 use crate::distribution::keys::KeyDistributor;
 use crate::distribution::readiness;
 use crate::lease::LeaderLease;
 use crate::metrics::add;
+use crate::{ControllerContext, clock_check};
 use assessment::{InventoryState, MAX_REPORT_AGE, assess, consensus, root_changed};
 use comparisons::{ComparisonHistory, ComparisonScheduler};
 use detector::{FailureDetector, HeartbeatOutcome};
@@ -161,7 +161,8 @@ impl HeartbeatMonitor {
         let db = &self.shared.database;
         let rows = fileservers::active(db).await?;
         let components = components::list(db).await?;
-        self.shared.clock.sync(db.now()).await?;
+        let time = async { clock_check::check(&self.shared).await.map(|time| time.now) };
+        self.shared.clock.sync(time).await?;
         self.peer_reports = routing::peer_reports(db, MAX_REPORT_AGE).await?;
         self.sync_fileservers(rows.clone());
         if self.expected.refresh_keys_and_quotas(&self.shared.database, components).await {
@@ -202,6 +203,7 @@ impl HeartbeatMonitor {
             reachability.responded.retain(|id| ids.contains(id));
             reachability.unreachable.retain(|id, _| ids.contains(id));
             reachability.healthy.retain(|id, _| ids.contains(id));
+            reachability.boot_dates.retain(|id, _| ids.contains(id));
         });
 
         for removed in self.monitored.values().filter(|entry| !ids.contains(&entry.row.id)) {
@@ -318,7 +320,9 @@ impl HeartbeatMonitor {
             &self.shared.metrics.heartbeats_missed,
             u64::from(outcome != HeartbeatOutcome::Healthy),
         );
-        record_reachability(&self.shared, id, outcome, self.shared.clock.to_system_time(now));
+        let agent_time = response.as_ref().ok().and_then(|status| status.time);
+        let local_time = self.shared.clock.to_system_time(now);
+        record_reachability(&self.shared, id, outcome, local_time, agent_time);
         log::agent_problem(monitored, response);
         let traffic = &self.shared.metrics.traffic;
         match response {
@@ -507,8 +511,15 @@ fn record_reachability(
     id: FileserverId,
     outcome: HeartbeatOutcome,
     now: Timestamp,
+    agent_time: Option<Timestamp>,
 ) {
     shared.update_reachability(|reachability| {
+        match agent_time {
+            Some(time) => {
+                reachability.boot_dates.insert(id, time - trued_runtime::clock::boot_time())
+            }
+            None => reachability.boot_dates.remove(&id),
+        };
         if outcome == HeartbeatOutcome::Healthy {
             reachability.healthy.entry(id).or_insert(now);
         } else {

@@ -116,6 +116,7 @@ impl StatusMonitor {
             inventory_complete: inventory.complete,
             first_scan_percent: inventory.percent,
             catching_up: server.catching_up,
+            time: Some(trued_runtime::clock::now()),
             components_digest: server.components.digest,
             components_version: server.components.version,
             quotas_digest: server.quotas_digest,

@@ -167,6 +167,7 @@ fn status_of(agent: &AgentState) -> AgentStatus {
         locks_removed: 0,
         bytes_per_second: 0,
         highest_repository: RepositoryId(0),
+        time: None,
         saturation: None,
         traffic,
         self_test_error: agent.problem.clone(),

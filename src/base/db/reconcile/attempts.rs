@@ -101,17 +101,17 @@ pub struct StartCount {
 
 /// Counts attempts queued since `since`, by second and repair, for the per-minute rate limit.
 pub async fn started_since(db: &Database, since: Timestamp) -> Result<Vec<StartCount>> {
-    // `queued_at` is in milliseconds.
+    // `queued_at` is in milliseconds. One in the future predates a backward clock step.
     db.read(
         r"/* attempts::started_since */
           SELECT queued_at / 1000 AS second, repair, count(*) AS count
             FROM (SELECT queued_at, repair
                     FROM attempts
-                   WHERE queued_at >= $1
+                   WHERE queued_at BETWEEN $1 AND (SELECT now FROM clock)
                    UNION ALL
                   SELECT queued_at, repair
                     FROM attempt_history
-                   WHERE queued_at >= $1) AS started
+                   WHERE queued_at BETWEEN $1 AND (SELECT now FROM clock)) AS started
            GROUP BY queued_at / 1000, repair
            ORDER BY queued_at / 1000, repair",
     )

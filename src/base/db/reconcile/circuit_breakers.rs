@@ -177,6 +177,9 @@ async fn try_approve(
             .fetch_optional()
             .await?;
         let Some((since, cause)) = row else { continue };
+        if name == circuit_breaker::CLOCK {
+            super::clock_state::accept(&mut tx).await?;
+        }
         if name == circuit_breaker::RECOVERED {
             tx.query(
                 r"/* circuit_breakers::end_recovery_hold */

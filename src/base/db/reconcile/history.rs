@@ -165,14 +165,18 @@ const EXPIRE_PUSHES: &str = r"/* history::pushes */
                    ORDER BY u.closed_at
                    LIMIT $2)";
 
-/// IDs are in time order, so only the first rows need to be examined.
+/// IDs are in time order, so only the first rows need to be examined. An older time after a row
+/// that is kept comes from a clock that was behind.
 const EXPIRE_AUDIT: &str = r"/* history::audit */
     DELETE FROM audit_log
-     WHERE at < $1
-       AND id IN (SELECT id
-                    FROM audit_log
-                   ORDER BY id
-                   LIMIT $2)";
+     WHERE id IN (SELECT id
+                    FROM (SELECT id, at,
+                                 max(CASE WHEN at <= (SELECT now FROM clock) THEN at END)
+                                   OVER (ORDER BY id) AS latest
+                            FROM audit_log
+                           ORDER BY id
+                           LIMIT $2) AS head
+                   WHERE at < $1 AND latest < $1)";
 
 /// The table is small: one row per observer and fileserver.
 const EXPIRE_OBSERVATIONS: &str = r"/* history::observations */

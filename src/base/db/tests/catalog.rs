@@ -58,6 +58,7 @@ fn status(root: &str) -> AgentStatus {
         locks_removed: 0,
         bytes_per_second: 0,
         highest_repository: RepositoryId(0),
+        time: None,
         saturation: None,
         traffic: trued_model::traffic::TrafficStatus::default(),
         self_test_error: None,

@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::ByteSize;
+use crate::Timestamp;
 use crate::fleet::{DiskState, Inodes};
 use crate::id::RepositoryId;
 use crate::key::PublicKey;
@@ -72,6 +73,9 @@ pub struct AgentStatus {
     /// The highest repository ID ever stored, even if its replica has been deleted.
     #[serde(default)]
     pub highest_repository: RepositoryId,
+    /// The agent's system time.
+    #[serde(default)]
+    pub time: Option<Timestamp>,
     /// The self-test failure, if any, such as a failing sync or a missing root directory.
     pub self_test_error: Option<String>,
     /// The limit that last caused the rejection of a client's request, if within the last minute.

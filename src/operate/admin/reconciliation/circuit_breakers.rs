@@ -11,7 +11,7 @@ use trued_api_types::{ApproveRequest, ChangeResponse};
 use trued_db::reconcile::budgets::{self, GoalBudget};
 use trued_db::reconcile::{circuit_breakers, goals, programs};
 use trued_model::audit::AuditAction;
-use trued_model::circuit_breaker::{REBUILT, RECOVERED, name_for_goal, name_for_removals};
+use trued_model::circuit_breaker::{CLOCK, REBUILT, RECOVERED, name_for_goal, name_for_removals};
 use trued_model::humanize::format_count;
 use trued_model::operator::{Operator, OperatorRole};
 use trued_revisions::check_confirmation;
@@ -67,7 +67,7 @@ pub async fn approve(
         .goals
         .values()
         .any(|goal| goal.is_enforced_storage_limit() && names.contains(&name_for_goal(&goal.name)));
-    if refuses_growth || request.breaker.as_deref() == Some(RECOVERED) {
+    if refuses_growth || matches!(request.breaker.as_deref(), Some(RECOVERED | CLOCK)) {
         check_role(&operator, OperatorRole::Admin)?;
     }
 

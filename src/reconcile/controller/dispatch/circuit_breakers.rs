@@ -19,7 +19,8 @@ use std::time::Duration;
 
 use trued_model::Timestamp;
 use trued_model::circuit_breaker::{
-    self, BreakerObservation, CircuitBreaker, OFFLINE, PARTITIONED, REBUILT, RECOVERED, START,
+    self, BreakerObservation, CLOCK, CircuitBreaker, OFFLINE, PARTITIONED, REBUILT, RECOVERED,
+    START,
 };
 use trued_model::finding::{Finding, PriorityClass};
 use trued_model::fleet::{Fileserver, Health, Intent, ReplicaState};
@@ -56,9 +57,17 @@ pub struct Reachability {
     pub unreachable: BTreeMap<FileserverId, Timestamp>,
     /// Fileservers that currently report no problem, with the time since which they have done so.
     pub healthy: BTreeMap<FileserverId, Timestamp>,
+    /// When this controller's machine started, by the clock of each agent that responds.
+    pub boot_dates: BTreeMap<FileserverId, Timestamp>,
 }
 
 impl Reachability {
+    /// Whether enough agents have responded to outvote one wrong clock, or no more are awaited.
+    pub(crate) fn can_judge_clock(&self) -> bool {
+        self.responded.len() * 2 > self.expected.len()
+            || !is_starting(self, trued_runtime::clock::now())
+    }
+
     fn without(&self, ignored: impl IntoIterator<Item = FileserverId>) -> Self {
         let mut rest = self.clone();
         for id in ignored {
@@ -165,6 +174,8 @@ pub struct BreakerInput<'a> {
     /// Fileservers that were declared lost. Their silence is no sign of a partition.
     pub lost: &'a [FileserverId],
     pub recovery_hold: Option<RecoveryHold>,
+    /// Why the database's time must not cause deletions.
+    pub clock_hold: Option<&'a str>,
     /// Time to wait for a rack or zone that is completely down.
     pub rack_grace_period: Duration,
     /// For each breaker that is waiting to reset and holds findings: the start time of their goal's
@@ -209,6 +220,9 @@ fn active_causes(input: &BreakerInput<'_>) -> BTreeMap<String, String> {
     if let Some(hold) = input.recovery_hold {
         causes.insert(hold.breaker().to_owned(), hold.cause().to_owned());
     }
+    if let Some(cause) = input.clock_hold {
+        causes.insert(CLOCK.to_owned(), cause.to_owned());
+    }
     if let Some(cause) = mass_offline_cause(input.fileservers) {
         causes.insert(OFFLINE.to_owned(), cause);
     }
@@ -240,8 +254,8 @@ fn active_causes(input: &BreakerInput<'_>) -> BTreeMap<String, String> {
 
 /// Returns how long a breaker stays tripped after its cause has cleared.
 fn reset_delay(name: &str, input: &BreakerInput<'_>, breakers: &[CircuitBreaker]) -> Duration {
-    // These conditions cannot recur, so they need no reset delay.
-    if [START, REBUILT, RECOVERED].contains(&name) {
+    // These conditions do not flap, so they need no reset delay.
+    if [START, REBUILT, RECOVERED, CLOCK].contains(&name) {
         return Duration::ZERO;
     }
     let breaker = breakers.iter().find(|breaker| breaker.name == name);
@@ -334,8 +348,10 @@ pub fn blocking_breaker(
     if is_tripped(REBUILT) && step.is_some_and(Step::depends_on_policy) {
         return Some(REBUILT.to_owned());
     }
-    if is_tripped(RECOVERED) && step.is_some_and(Step::may_delete) {
-        return Some(RECOVERED.to_owned());
+    if step.is_some_and(Step::may_delete)
+        && let Some(name) = [RECOVERED, CLOCK].into_iter().find(|name| is_tripped(name))
+    {
+        return Some(name.to_owned());
     }
     if finding.priority_class == PriorityClass::LastReplica {
         return None;

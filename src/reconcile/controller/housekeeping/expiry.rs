@@ -63,8 +63,9 @@ async fn round(
     lease: &mut LeaderLease,
     routine_from: &mut [Timestamp; RoutineHistory::ALL.len()],
 ) -> bool {
-    let now = match shared.database.now().await {
-        Ok(now) => now,
+    let now = match crate::clock_check::check(shared).await {
+        Ok(time) if time.allows_deletions() => time.now,
+        Ok(_) => return false,
         Err(error) => {
             let error = &error as &dyn std::error::Error;
             tracing::warn!(error, "cannot read the database time; skipping this round of expiry");

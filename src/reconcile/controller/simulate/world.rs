@@ -176,6 +176,7 @@ impl World {
             reachability: parking_lot::Mutex::new(None),
             events: watch::Sender::default(),
             clock: DatabaseClock::default(),
+            clock_check: crate::clock_check::ClockCheck::simulated(),
             counting_due: Notify::new(),
         });
         // No heartbeats run here. An empty record keeps the startup circuit breaker from tripping.

@@ -14,6 +14,7 @@ use trued_backup::{
     BackupError, ListedPoint, Manifest, NewPoint, RepositoryBackup, RepositoryInfo, if_usable,
 };
 use trued_db::access::recovery_key;
+use trued_db::reconcile::clock_state;
 use trued_db::storage::backups::{self, Chain, PendingBackup, WrittenPoint};
 use trued_db::topology::labels::{self, LabelOwner};
 use trued_model::attempt::Attempt;
@@ -72,12 +73,13 @@ pub(super) async fn run(step: StepContext<'_>) -> StepResult {
     // The Git data is backed up even while the LFS store is unavailable.
     let live = lfs.compare_live().await.map(|(directory, _)| directory);
 
+    // A point in the future would make every later one follow it.
+    let now = clock_state::corrected_now(db).await?.min(pending.read_at);
     let written = async {
         let lfs =
             LfsSource { oids: lfs.oids(|state| !state.is_purged()), live: live.as_ref().ok() };
         let parent = find_parent(&backup, pending, &chains, &points).await?;
-        write_point(worker, attempt, &backup, repository, parent.as_ref(), lfs, pending.read_at)
-            .await
+        write_point(worker, attempt, &backup, repository, parent.as_ref(), lfs, now).await
     };
     let manifest = match written.await {
         Ok(manifest) => manifest,

@@ -4,7 +4,7 @@ use super::{HealthInputs, Problem, summarize_names};
 use std::collections::BTreeMap;
 use trued_db::report::backlog::FAILING_AFTER;
 use trued_model::circuit_breaker::{
-    PARTITIONED, REBUILT, RECOVERED, START, name_for_rack, name_for_zone,
+    CLOCK, PARTITIONED, REBUILT, RECOVERED, START, name_for_rack, name_for_zone,
 };
 use trued_model::finding::FindingState;
 use trued_model::humanize::format_count;
@@ -73,7 +73,7 @@ pub(super) fn circuit_breaker_tripped(inputs: &HealthInputs<'_>) -> Option<Probl
         })
     };
     let names = summarize_names(tripped().map(|breaker| breaker.name.as_str()))?;
-    let first = tripped().next()?;
+    let first = tripped().min_by_key(|breaker| breaker.name != CLOCK)?;
     // The breaker of a zone or rack trips at once, but has nothing to hold during the grace period.
     let prefixes = [name_for_zone(""), name_for_rack("")];
     let only_outages =
@@ -88,9 +88,14 @@ pub(super) fn circuit_breaker_tripped(inputs: &HealthInputs<'_>) -> Option<Probl
         Some(goal) => format!("trued goal approve {goal} --reason …"),
         None => format!("trued goal approve --breaker {} --reason …", first.name),
     };
+    let condition = if first.name == CLOCK {
+        "correct the clock, or if it is right"
+    } else {
+        "if this is expected"
+    };
     Some(Problem::new(
         format!("circuit breaker {names} is blocking repairs: {}", first.reason),
-        format!("if this is expected: {command}"),
+        format!("{condition}: {command}"),
     ))
 }
 

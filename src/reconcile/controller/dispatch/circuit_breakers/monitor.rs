@@ -11,8 +11,8 @@ use trued_planner::view::FleetView;
 use trued_runtime::clock;
 
 use super::{BreakerInput, blocking_breaker, checks};
-use crate::ControllerContext;
 use crate::metrics::{add, set};
+use crate::{ControllerContext, clock_check};
 
 /// Maximum findings released per round for each breaker that has reset.
 const RELEASE_BATCH_SIZE: i64 = 10_000;
@@ -41,16 +41,19 @@ impl BreakerMonitor {
         }
 
         let lost = trued_db::topology::drains::lost(db).await?;
+        let time = clock_check::check(shared).await?;
+        let clock_hold = time.state.hold_reason();
         let reachability = shared.reachability();
         let input = BreakerInput {
             reachability: reachability.as_ref(),
             observed_at: clock::now(),
             recovery_hold: trued_db::reconcile::recovery_hold::current(db).await?,
+            clock_hold: clock_hold.as_deref(),
             fileservers,
             lost: &lost,
             rack_grace_period: shared.settings.fleet.rack_grace,
             last_evaluated: &last_evaluated,
-            now: db.now().await?,
+            now: time.now,
         };
 
         let checks = checks(&input, &rows);

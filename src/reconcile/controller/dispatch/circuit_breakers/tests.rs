@@ -99,6 +99,7 @@ fn input<'a>(
         observed_at: now,
         lost: &[],
         recovery_hold: None,
+        clock_hold: None,
         fileservers,
         rack_grace_period: Duration::from_hours(1),
         last_evaluated: &NONE,
@@ -320,8 +321,10 @@ fn recovered_breaker_holds_only_repairs_that_may_delete() {
     let view = view(fleet(4, 0), &[1, 2]);
     let finding = under_replicated(1, 1);
     for &step in Step::ALL {
-        let breaker = blocking_breaker(&finding, Some(step), &view, &[tripped(RECOVERED)]);
-        assert_eq!(breaker.is_some(), step.may_delete(), "{step}");
+        for name in [RECOVERED, CLOCK] {
+            let breaker = blocking_breaker(&finding, Some(step), &view, &[tripped(name)]);
+            assert_eq!(breaker.is_some(), step.may_delete(), "{step}");
+        }
     }
 }
 

@@ -1,0 +1,191 @@
+//! Stores the [`ClockState`], and corrects the times that a wrong clock has recorded.
+
+use std::time::Duration;
+
+use trued_model::clock_state::{ClockState, Misdated, TOLERANCE};
+use trued_model::{Millis, Timestamp};
+
+use crate::engine::transaction::{Tx, retry_conflicts};
+use crate::{Database, DatabaseError, Result};
+
+/// Keys per statement of a correction. Few rows change, so this bounds the time of a read.
+const PAGE_SIZE: i64 = 10_000;
+/// Later times mean "never".
+const MAX_ERROR: Duration = Duration::from_hours(100 * 365 * 24);
+
+/// Columns of one table that hold times.
+#[derive(Debug, Clone, Copy)]
+pub struct TimeColumns {
+    table: &'static str,
+    /// The first column of an index, or `0` for a small table.
+    key: &'static str,
+    columns: &'static [&'static str],
+}
+
+const fn times(
+    table: &'static str,
+    key: &'static str,
+    columns: &'static [&'static str],
+) -> TimeColumns {
+    TimeColumns { table, key, columns }
+}
+
+/// Times that only schedule work, so that making them earlier is safe under any clock.
+pub const SCHEDULES: &[TimeColumns] = &[
+    times("findings", "id", &["next_at"]),
+    times("circuit_breakers", "0", &["clear_since"]),
+    times("due_records", "repository_id", &["due_at"]),
+    times("webhook_events", "id", &["due_at"]),
+];
+
+/// Times from which a retention or an age is counted, by trued or by an operator's goal.
+const AGES: &[TimeColumns] = &[
+    times("repositories", "id", &["backup_due_since", "removed_at", "created_at"]),
+    times("repositories", "id", &["last_used_at", "last_pushed_at", "last_read_at"]),
+    times("destructive_actions", "finding_id", &["removed_at", "at"]),
+    times("tombstones", "repository_id", &["backup_due_since", "removed_at"]),
+    times("backup_chains", "id", &["backed_up_at", "superseded_at"]),
+    times("quarantine", "repository_id", &["since"]),
+    times("inventory_drift", "repository_id", &["since"]),
+    times("replicas", "repository_id", &["state_since", "out_of_sync_since"]),
+    times("pushes", "id", &["opened_at", "closed_at"]),
+    times("findings", "id", &["opened_at"]),
+    times("webhook_events", "id", &["created_at"]),
+    times("fileservers", "0", &["health_since", "empty_since"]),
+];
+
+/// Times after which work is due again. Too early a time only repeats that work.
+const LAST_RUNS: &[TimeColumns] = &[
+    times("mirrors", "repository_id", &["due_at", "pulled_at", "lfs_retry_at", "created_at"]),
+    times("fleet_settings", "0", &["backup_store_since", "lfs_suspect_since"]),
+    times("attempt_history", "id", &["queued_at", "started_at", "finished_at"]),
+    times("finding_history", "id", &["opened_at", "closed_at"]),
+    times("evaluations", "id", &["started_at"]),
+    times("imports", "id", &["active_at", "created_at"]),
+    times("backup_chains", "id", &["verified_at"]),
+    times("repositories", "id", &["lfs_verified_at"]),
+    times("replicas", "repository_id", &["verified_at", "scrubbed_at", "repacked_at"]),
+    times("lfs_objects", "repository_id", &["checked_at"]),
+];
+
+/// The stored state, and the time at which it was read.
+#[derive(Debug, Clone)]
+pub struct StoredClock {
+    pub now: Timestamp,
+    pub state: ClockState,
+    text: String,
+}
+
+const READ: &str = r"/* clock_state::read */
+    SELECT (SELECT now FROM clock), clock_state
+      FROM fleet_settings
+     WHERE id = 1";
+
+const REPLACE: &str = r"/* clock_state::replace */
+    UPDATE fleet_settings
+       SET clock_state = $2
+     WHERE id = 1 AND clock_state = $1";
+
+impl StoredClock {
+    fn decode((now, text): (Timestamp, String)) -> Result<Self> {
+        let state = serde_json::from_str(&text).map_err(|error| invalid(&error))?;
+        Ok(Self { now, state, text })
+    }
+}
+
+fn encode(state: &ClockState) -> Result<String> {
+    serde_json::to_string(state).map_err(|error| invalid(&error))
+}
+
+fn invalid(error: &serde_json::Error) -> DatabaseError {
+    DatabaseError::Rejected(format!("fleet_settings.clock_state is invalid: {error}"))
+}
+
+pub async fn read(db: &Database) -> Result<StoredClock> {
+    StoredClock::decode(db.read(READ).fetch_one().await?)
+}
+
+/// Returns the database's time without the error that the controllers have found. Use it for times
+/// that are stored outside the database, where no correction reaches them.
+pub async fn corrected_now(db: &Database) -> Result<Timestamp> {
+    let StoredClock { now, state, .. } = read(db).await?;
+    Ok(state.corrected(now))
+}
+
+/// Stores `next`. Returns `false` if the state has changed since `previous` was read.
+pub async fn replace(db: &Database, previous: &StoredClock, next: &ClockState) -> Result<bool> {
+    Ok(db.write(REPLACE).bind(&previous.text).bind(encode(next)?).execute().await? > 0)
+}
+
+/// See [`ClockState::accept`].
+pub(crate) async fn accept(tx: &mut Tx) -> Result<()> {
+    let row = tx.query_locking(READ, "FOR UPDATE").fetch_one().await?;
+    let StoredClock { now, mut state, text } = StoredClock::decode(row)?;
+    state.accept(now);
+    tx.query(REPLACE).bind(text).bind(encode(&state)?).execute().await.map(drop)
+}
+
+/// Returns whether a backup or a pull is due later than it can be. That shows a step which no
+/// controller has seen.
+pub async fn has_future_work(db: &Database) -> Result<bool> {
+    let sql = r"/* clock_state::has_future_work */
+        SELECT COALESCE((SELECT max(backup_due_since)
+                           FROM repositories
+                          WHERE backup_due_since IS NOT NULL) > (SELECT now FROM clock) + $1, FALSE)
+            OR EXISTS (SELECT 1
+                         FROM mirrors
+                        WHERE due_at > (SELECT now FROM clock) + $1
+                          AND due_at - interval_ms > (SELECT now FROM clock) + $1)";
+    db.read(sql).bind(Millis::from(TOLERANCE)).scalar().await
+}
+
+/// Returns the columns that `misdated` affects.
+pub fn affected(misdated: Misdated) -> Vec<TimeColumns> {
+    match misdated {
+        Misdated::Future { .. } => [SCHEDULES, LAST_RUNS, AGES].concat(),
+        Misdated::Past { .. } => AGES.to_vec(),
+    }
+}
+
+/// Corrects the rows of one page of keys above `after`, to no later than `now`. Returns the last
+/// key of the page, or `None` at the end.
+///
+/// A right time in a range of wrong ones becomes later too, which only extends its retention.
+#[allow(clippy::disallowed_types, reason = "the names are static")]
+pub async fn correct_page(
+    db: &Database,
+    columns: TimeColumns,
+    misdated: Misdated,
+    now: Timestamp,
+    after: i64,
+) -> Result<Option<i64>> {
+    let TimeColumns { table, key, columns } = columns;
+    let page = format!(
+        r"/* clock_state::page, template */
+          SELECT CAST(max(k) AS BIGINT)
+            FROM (SELECT {key} AS k FROM {table} WHERE {key} > $1 ORDER BY k LIMIT $2) AS page"
+    );
+    let last: Option<i64> =
+        db.read(sqlx::AssertSqlSafe(page)).bind(after).bind(PAGE_SIZE).scalar().await?;
+    let Some(last) = last else { return Ok(None) };
+
+    let (from, to, by) = match misdated {
+        Misdated::Future { from } => (from.max(now + TOLERANCE), now + MAX_ERROR, Millis(0)),
+        // Times up to the epoch are markers, such as that of a requested backup.
+        Misdated::Past { from, to, by } => (from.max(Timestamp::from_millis(1)), to, by),
+    };
+    for column in columns {
+        let update = format!(
+            r"/* clock_state::correct, template */
+              UPDATE {table}
+                 SET {column} = CASE WHEN {column} + $5 < $6 THEN {column} + $5 ELSE $6 END
+               WHERE {key} > $1 AND {key} <= $2 AND {column} + 0 BETWEEN $3 AND $4"
+        );
+        retry_conflicts(|| {
+            let statement = db.write(sqlx::AssertSqlSafe(update.clone()));
+            statement.bind(after).bind(last).bind(from).bind(to).bind(by).bind(now).execute()
+        })
+        .await?;
+    }
+    Ok(Some(last))
+}

@@ -1,0 +1,91 @@
+//! Corrects the times that the database recorded while its clock was wrong.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio_util::sync::CancellationToken;
+use trued_db::reconcile::clock_state::{self, SCHEDULES, TimeColumns};
+use trued_model::Timestamp;
+use trued_model::clock_state::Misdated;
+use trued_runtime::periodic::Ticker;
+
+use crate::lease::LeaderLease;
+use crate::{ControllerContext, clock_check};
+
+/// Interval between retries, and between looks for the traces of a step that no controller saw.
+const INTERVAL: Duration = Duration::from_mins(1);
+/// Time after which another controller takes over from a dead one. Longer than one page takes.
+const LEASE_TTL: Duration = Duration::from_mins(1);
+
+pub(crate) async fn run(shared: Arc<ControllerContext>, stop: CancellationToken) {
+    let mut lease = LeaderLease::new(&shared.database, "misdated", &shared.holder, LEASE_TTL);
+    let mut ticker = Ticker::delayed(&stop);
+    let due = || tokio::time::timeout(INTERVAL, shared.clock_check.corrections_due.notified());
+    while ticker.tick_on(due()).await {
+        if let Some(Err(error)) =
+            stop.run_until_cancelled(Box::pin(round(&shared, &mut lease))).await
+        {
+            let error = &error as &dyn std::error::Error;
+            tracing::warn!(error, "cannot correct the times that a wrong clock recorded");
+        }
+        lease.release().await;
+    }
+}
+
+async fn round(shared: &ControllerContext, lease: &mut LeaderLease) -> trued_db::Result<()> {
+    let db = &shared.database;
+    let time = clock_check::check(shared).await?;
+    let now = time.now;
+    let future = Misdated::Future { from: now };
+    if time.state.error.0 < 0 {
+        // Healing must not wait until the clock reaches the times of its earlier schedules.
+        return correct(shared, lease, SCHEDULES, future, now).await.map(drop);
+    }
+    if !time.is_right() {
+        return Ok(());
+    }
+    let mut pending = time.state.misdated;
+    if pending.is_empty() && clock_state::has_future_work(db).await? {
+        pending.push(future);
+    }
+
+    for misdated in pending {
+        if !correct(shared, lease, &clock_state::affected(misdated), misdated, now).await? {
+            break;
+        }
+        loop {
+            let stored = clock_state::read(db).await?;
+            let mut next = stored.state.clone();
+            next.forget(misdated);
+            if next.misdated == stored.state.misdated
+                || clock_state::replace(db, &stored, &next).await?
+            {
+                break;
+            }
+        }
+        tracing::info!(?misdated, "corrected the times that a wrong clock recorded");
+        shared.trigger.evaluate(None);
+    }
+    Ok(())
+}
+
+/// Returns `false` if another controller does the work.
+async fn correct(
+    shared: &ControllerContext,
+    lease: &mut LeaderLease,
+    tables: &[TimeColumns],
+    misdated: Misdated,
+    now: Timestamp,
+) -> trued_db::Result<bool> {
+    for columns in tables {
+        let mut next = Some(-1);
+        while let Some(after) = next {
+            if !lease.ensure_held().await {
+                return Ok(false);
+            }
+            next =
+                clock_state::correct_page(&shared.database, *columns, misdated, now, after).await?;
+        }
+    }
+    Ok(true)
+}
