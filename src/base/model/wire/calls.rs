@@ -264,7 +264,7 @@ pub struct Repack;
 impl Call for Repack {
     const ROUTE: Route = Route::new(Post, "/v1/repositories/{id}/repack", Action::Repair);
     type Scope = scope::Epoch;
-    type Request = Empty;
+    type Request = super::query::RepackQuery;
     type Response = Progress<RepackResponse>;
 }
 

@@ -34,6 +34,19 @@ impl Request for InventoryQuery {
     }
 }
 
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub struct RepackQuery {
+    /// The fleet's time. An unreachable object expires only if it is old by this clock too.
+    pub now: Option<Timestamp>,
+}
+
+impl Request for RepackQuery {
+    fn encode(&self) -> Payload {
+        self.now.map_or(Payload::None, |now| Payload::Query(format!("now={}", now.as_millis())))
+    }
+}
+
 /// Selects the replicas with IDs above `after`.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]

@@ -3,15 +3,17 @@
 use super::{ReplicaContext, StepContext, StepResult};
 use crate::outcome::{StepOutcome, require_written};
 use crate::snapshot::RepositorySnapshot;
+use trued_db::reconcile::clock_state;
 use trued_db::storage::maintenance;
-use trued_model::wire::route::Empty;
+use trued_model::wire::query::RepackQuery;
 use trued_model::wire::{RepackResponse, calls};
 
 pub(super) async fn run(step: StepContext<'_>) -> StepResult {
     let (ctx, _) = step.load_replica(RepositorySnapshot::require_replica).await?;
     let destination = &ctx.endpoints.destination;
     let agents = ctx.agents().in_background(ctx.is_background());
-    let response = agents.run(calls::Repack, destination, ctx.scope(), &Empty, ctx.control).await;
+    let query = RepackQuery { now: Some(clock_state::corrected_now(&ctx.worker.database).await?) };
+    let response = agents.run(calls::Repack, destination, ctx.scope(), &query, ctx.control).await;
     let response = response.map_err(|error| StepOutcome::from_rpc_error(error, None))?;
     record_repack(&ctx, &response).await?;
     Ok(StepOutcome::succeeded(response.message))

@@ -201,13 +201,14 @@ pub(super) async fn repack(
     call: Authorized<calls::Repack>,
 ) -> Result<ProgressStream<RepackResponse>, RpcError> {
     let id = call.repository()?;
+    let fleet_time = call.query()?.now;
     let guards = lock_for_repack(&agent, id, &call.verified.grant).await?;
     let store = Arc::clone(&agent.store);
     let pace = agent.client_load.pace_for(&call.verified.grant);
     Ok(operation::ndjson_stream(&agent.tasks, guards.cancel_token(), move |work| async move {
         let _guards = guards;
         let work = begin_at(pace, work).await;
-        storage::repack(&store, id, &work).await
+        storage::repack(&store, id, fleet_time, &work).await
     }))
 }
 

@@ -25,7 +25,9 @@ pub async fn prune(
     work: &OperationContext,
 ) -> Result<PruneResponse, RpcError> {
     let repack = match &request.keep {
-        Some(keep) => Some(repack::repack_or_prune(store, id, Some(keep.as_slice()), work).await?),
+        Some(keep) => {
+            Some(repack::repack_or_prune(store, id, Some(keep.as_slice()), None, work).await?)
+        }
         None => None,
     };
 

@@ -35,12 +35,12 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::time::Instant;
 use trued_git::refs::RefSnapshot;
-use trued_model::ByteSize;
 use trued_model::fleet::ObjectFormat;
 use trued_model::id::RepositoryId;
 use trued_model::push::UNDO_RETENTION_DAYS;
 use trued_model::wire::{RepackResponse, RpcError, RpcErrorCode};
-use trued_runtime::clock;
+use trued_model::{ByteSize, Timestamp};
+use trued_runtime::clock::{self, TimeBounds};
 
 /// Pack count that needs no repack: one pack and one cruft pack, besides shared ones.
 const MAX_PACKS: usize = 2;
@@ -65,7 +65,8 @@ const FINAL_PASS_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_PACK_OBJECTS_OUTPUT: usize = 1 << 20;
 
 /// Repacks a replica into one pack with a bitmap, a cruft pack and a commit-graph. Nothing that a
-/// reader needs is deleted, and unreachable objects are kept for 30 days.
+/// reader needs is deleted, and unreachable objects are kept for 30 days. Those must have
+/// passed by this agent's clock and by `fleet_time`.
 ///
 /// # Errors
 /// Returns `NotFound`, `Corrupt`, `DiskFull`, `Cancelled` or `Failed`. `Failed` includes the case
@@ -73,9 +74,10 @@ const MAX_PACK_OBJECTS_OUTPUT: usize = 1 << 20;
 pub async fn repack(
     store: &ReplicaStore,
     id: RepositoryId,
+    fleet_time: Option<Timestamp>,
     work: &OperationContext,
 ) -> Result<RepackResponse, RpcError> {
-    repack_or_prune(store, id, None, work).await
+    repack_or_prune(store, id, None, fleet_time, work).await
 }
 
 /// With `keep`, prunes the replica: deletes every object that neither a ref nor one of these
@@ -84,11 +86,12 @@ pub(super) async fn repack_or_prune(
     store: &ReplicaStore,
     id: RepositoryId,
     keep: Option<&[String]>,
+    fleet_time: Option<Timestamp>,
     work: &OperationContext,
 ) -> Result<RepackResponse, RpcError> {
     let replica = replica_dir::open(store, id).await?;
     let lock = store.layout.lock(id);
-    let repacker = Repacker::new(store, id, &replica, &lock, work);
+    let repacker = Repacker { fleet_time, ..Repacker::new(store, id, &replica, &lock, work) };
     let result = repacker.run(keep).await;
     if result.is_err() {
         // Temporary files may be as large as the replica. The next repack removes any that remain.
@@ -109,6 +112,7 @@ struct Repacker<'a> {
     context: GitContext<'a>,
     work: &'a OperationContext,
     format: ObjectFormat,
+    fleet_time: Option<Timestamp>,
 }
 
 impl<'a> Repacker<'a> {
@@ -126,7 +130,15 @@ impl<'a> Repacker<'a> {
             cancel: &work.cancel,
             on_progress: None,
         };
-        Self { store, id, context, work, format: replica.format }
+        Self { store, id, context, work, format: replica.format, fleet_time: None }
+    }
+
+    /// Returns the times by the two clocks. A retention starts at the later, and ends by the
+    /// earlier.
+    fn now(&self) -> TimeBounds {
+        let local = clock::now();
+        let fleet = self.fleet_time.unwrap_or(local);
+        TimeBounds { earliest: local.min(fleet), latest: local.max(fleet) }
     }
 
     async fn run(&self, keep: Option<&[String]>) -> Result<RepackResponse, RpcError> {
@@ -321,7 +333,7 @@ impl<'a> Repacker<'a> {
         let kept: Vec<PathBuf> =
             decision.kept_packs().map(|stem| path.join(pack_file(stem, "pack"))).collect();
         let files = files_without_mtimes(before).into_iter().map(move |file| path.join(file));
-        let now = clock::now();
+        let now = self.now().latest;
         let base_time = decision.unreached_since.unwrap_or(now);
         disk::blocking(move || {
             for file in files {
@@ -372,10 +384,9 @@ impl<'a> Repacker<'a> {
         reachable: &BTreeSet<String>,
         before: &BTreeSet<String>,
     ) -> Result<BTreeSet<String>, RpcError> {
-        let arguments = vec![
-            "--cruft".to_owned(),
-            format!("--cruft-expiration={UNDO_RETENTION_DAYS}.days.ago"),
-        ];
+        let expired = self.now().earliest - Duration::from_hours(24) * UNDO_RETENTION_DAYS;
+        let arguments =
+            vec!["--cruft".to_owned(), format!("--cruft-expiration=@{} +0000", expired.as_secs())];
         // Git omits the objects of the listed packs. A leading `-` marks a pack that will be
         // deleted.
         let kept_packs = reachable.iter().map(|stem| format!("{stem}.pack\n"));

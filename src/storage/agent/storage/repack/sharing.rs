@@ -12,7 +12,6 @@ use std::path::Path;
 use std::sync::Arc;
 use trued_model::wire::{RpcError, RpcErrorCode};
 use trued_model::{ByteSize, Timestamp};
-use trued_runtime::clock;
 
 /// Maximum number of a base's unreachable commits that are listed.
 const MAX_UNREACHED: usize = 10_000;
@@ -77,9 +76,9 @@ async fn decide_base<'a>(
     let is_complete = commits.lines().count() < MAX_UNREACHED;
     let hash = is_complete.then(|| blake3::hash(commits.as_bytes()).to_string());
     let id = base.id;
-    let now = clock::now();
-    let unreached = disk::blocking(move || Unreached::record(&path, id, hash, now)).await?;
-    let kept = useful.filter(|_| !unreached.has_expired(now));
+    let now = repacker.now();
+    let unreached = disk::blocking(move || Unreached::record(&path, id, hash, now.latest)).await?;
+    let kept = useful.filter(|_| !unreached.has_expired(now.earliest));
     Ok(Decision { kept, top_up: None, unreached_since: Some(unreached.latest()) })
 }
 

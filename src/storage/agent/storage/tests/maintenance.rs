@@ -237,6 +237,21 @@ fn has_object(replica: &Path, object: &str) -> bool {
 }
 
 #[tokio::test]
+async fn objects_expire_only_if_they_are_old_by_both_clocks() {
+    for (age, fleet_is_behind) in [(31, true), (29, false)] {
+        let (_origin, fileserver, _) = fragmented_replica().await;
+        let unreachable_oid = cruft_commit(&fileserver.path(), age);
+        let now = trued_runtime::clock::now();
+        let week = Duration::from_hours(7 * 24);
+        let fleet_time = if fleet_is_behind { now - week } else { now + week };
+        storage::repack(&fileserver.store, ID, Some(fleet_time), &operation_context())
+            .await
+            .unwrap();
+        assert!(has_object(&fileserver.path(), &unreachable_oid), "{age}");
+    }
+}
+
+#[tokio::test]
 async fn prunes_objects_unreachable_for_thirty_days() {
     let (_origin, fileserver, young) = fragmented_replica().await;
     let [old, younger] = [31, 29].map(|days| cruft_commit(&fileserver.path(), days));
@@ -279,7 +294,7 @@ async fn repack_with_change(
         }
     };
     let work = OperationContext::new(CancellationToken::new(), Arc::new(progress));
-    let repacked = storage::repack(&fileserver.store, ID, &work).await.unwrap();
+    let repacked = storage::repack(&fileserver.store, ID, None, &work).await.unwrap();
     assert!(!repacked.message.contains("stay"), "{}", repacked.message);
 }
 
@@ -337,7 +352,8 @@ async fn skips_repack_while_replaced_packs_are_in_use() {
     };
     add_branch(&fileserver.path(), "since");
     let before = packs();
-    let error = storage::repack(&fileserver.store, ID, &operation_context()).await.unwrap_err();
+    let error =
+        storage::repack(&fileserver.store, ID, None, &operation_context()).await.unwrap_err();
     assert!(error.message.contains("readers are still using them"), "{error}");
     assert_eq!(error.code, trued_model::wire::RpcErrorCode::Busy, "waiting is not a failure");
     assert_eq!(packs(), before);

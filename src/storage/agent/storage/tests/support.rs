@@ -292,7 +292,7 @@ impl TestFileserver {
     }
 
     pub(super) async fn repack(&self) -> RepackResponse {
-        storage::repack(&self.store, ID, &operation_context()).await.unwrap()
+        storage::repack(&self.store, ID, None, &operation_context()).await.unwrap()
     }
 
     pub(super) fn identity(&self) -> ReplicaIdentity {
