@@ -29,6 +29,7 @@ mod cadence;
 mod completion;
 pub mod description;
 mod execute;
+mod interrupted;
 mod lease;
 pub mod metrics;
 mod outcome;
@@ -114,6 +115,11 @@ impl Worker {
         let abort = CancellationToken::new();
         let preflight = Arc::new(Preflight::new(&self));
         let worker = Arc::new(self);
+        let janitor = Arc::clone(&worker);
+        let expiry = async {
+            janitor.expire_creations(&stop).await;
+            std::future::pending::<()>().await;
+        };
         let token = abort.clone();
         let handler: AttemptHandler = Arc::new(move |attempt| {
             let worker = Arc::clone(&worker);
@@ -135,6 +141,7 @@ impl Worker {
         tokio::select! {
             () = pool => {}
             () = grace_timer => {}
+            () = expiry => {}
         }
         programs.wait_for_exit().await;
     }

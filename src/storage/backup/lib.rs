@@ -386,6 +386,11 @@ impl RepositoryBackup {
         self.download(&self.lfs_key(&object.oid), object.digest()).await
     }
 
+    /// Returns whether the store has anything of the repository, usable or not.
+    pub async fn has_objects(&self) -> Result<bool, BackupError> {
+        Ok(self.store.list(self.key("").trim_end_matches('/')).try_next().await?.is_some())
+    }
+
     /// Returns whether the store has LFS objects of the repository.
     pub async fn has_lfs_objects(&self) -> Result<bool, BackupError> {
         Ok(self.store.list(&self.key("lfs")).try_next().await?.is_some())

@@ -35,7 +35,7 @@ fn execute(fleet: &TestFleet, sql: &str) {
 
 fn interrupt(fleet: &mut TestFleet, command: &[&str], name: &str, point: &str) -> String {
     crash(fleet, &[command, &[name]].concat(), point, Victim::Coordinator);
-    execute(fleet, "UPDATE imports SET active_at = 0");
+    execute(fleet, "UPDATE imports SET active_at = strftime('%s') * 1000 - 31000");
     wait_until_reported(fleet, name)
 }
 
@@ -81,6 +81,38 @@ fn interrupted_creation_is_reported_until_one_command_settles_it() {
     assert_none_is_reported(&fleet);
 }
 
+#[test]
+#[ignore = "runs with --full"]
+fn interrupted_creation_expires_only_if_it_has_certainly_stored_nothing() {
+    let directory = tempfile::tempdir().unwrap();
+    let root = directory.path();
+    let store = root.join("store");
+    std::fs::create_dir(&store).unwrap();
+    let settings = format!("[backup]\nurl = \"{}\"\n", store.display());
+    let mut fleet = TestFleet::start(root, &TestDatabase::sqlite(root).url, 3, &settings);
+    crash(&mut fleet, &["repo", "create", "written"], "import.written", Victim::Coordinator);
+    let backed_up = interrupt(&mut fleet, &["repo", "create"], "backed-up", "import.planned");
+    for name in ["on-former-disk", "recent", "empty"] {
+        crash(&mut fleet, &["repo", "create", name], "import.planned", Victim::Coordinator);
+    }
+
+    let status = fleet.json(&["status"]);
+    let backup = store.join("backups").join(status["fleet_id"].as_str().unwrap()).join(backed_up);
+    std::fs::create_dir_all(&backup).unwrap();
+    std::fs::write(backup.join("record"), "").unwrap();
+    execute(&fleet, "UPDATE fileservers SET root_changed_at = 2 WHERE id = 1");
+    execute(&fleet, "UPDATE imports SET created_at = 1 WHERE name = 'on-former-disk'");
+    execute(&fleet, "UPDATE imports SET active_at = strftime('%s') * 1000 - 31000");
+    execute(&fleet, "UPDATE imports SET active_at = 0 WHERE name <> 'recent'");
+    wait_until("only the empty one has expired", secs(80), || {
+        let list = fleet.json(&["repo", "list", "--interrupted"]);
+        let names: Vec<_> =
+            list["imports"].as_array().unwrap().iter().map(|entry| &entry["name"]).collect();
+        let is_expected = names == ["written", "backed-up", "on-former-disk", "recent"];
+        if is_expected { Ok(()) } else { Err(format!("{list}\n{}", fleet.logs())) }
+    });
+}
+
 fn adoption_completes_a_fork_whose_name_is_taken(fleet: &mut TestFleet, source: &Path) {
     let id = interrupt_fork(fleet, "taken", "fork.written");
     let assert_both_refuse = |expected: &str| {
@@ -90,7 +122,7 @@ fn adoption_completes_a_fork_whose_name_is_taken(fleet: &mut TestFleet, source: 
     execute(fleet, "UPDATE imports SET active_at = created_at + 3600000");
     assert_none_is_reported(fleet);
     assert_both_refuse("may still be running");
-    execute(fleet, "UPDATE imports SET active_at = 0");
+    execute(fleet, "UPDATE imports SET active_at = strftime('%s') * 1000 - 31000");
 
     // A push that a restored database has lost.
     let replica = fleet.directory.join("fs-1").join(replica_path(id.parse().unwrap()));

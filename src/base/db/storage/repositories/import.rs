@@ -110,7 +110,7 @@ pub async fn begin_import(
         .await?;
     if let Some(import) = existing {
         if import.object_format == object_format {
-            return add_labels(tx, import, &repository.labels).await;
+            return resume(tx, import, &repository.labels).await;
         }
         return Ok(import);
     }
@@ -164,20 +164,17 @@ async fn is_used(tx: &mut Tx, id: RepositoryId) -> Result<bool> {
     .await
 }
 
-/// Keeps the import's other labels, because a placement rule may depend on one that the command
-/// which resumes it omits.
-async fn add_labels(mut tx: Tx, import: Import, added: &Labels) -> Result<Import> {
+/// Renews an import, so that it does not expire now. Keeps its other labels, because a placement
+/// rule may depend on one that the command which resumes it omits.
+async fn resume(mut tx: Tx, import: Import, added: &Labels) -> Result<Import> {
     let change = LabelChange { set: added.clone(), ..LabelChange::default() };
     let labels = change.apply(&import.labels).map_err(|error| {
         DatabaseError::Rejected(format!("cannot label {}: {error}", import.name))
     })?;
-    if labels == import.labels {
-        return Ok(import);
-    }
     tx.query(
-        r"/* repositories::label_import */
+        r"/* repositories::resume_import */
           UPDATE imports
-             SET labels = $2
+             SET labels = $2, active_at = (SELECT now FROM clock)
            WHERE id = $1",
     )
     .bind(import.id)
@@ -301,6 +298,12 @@ struct AbandonedImport {
 /// Returns whether the import was in progress.
 pub(super) async fn abandon(db: &dyn Transactional, id: RepositoryId) -> Result<bool> {
     let mut tx = Tx::begin(db).await?;
+    let was_in_progress = abandon_in(&mut tx, id).await?;
+    tx.commit().await?;
+    Ok(was_in_progress)
+}
+
+pub(super) async fn abandon_in(tx: &mut Tx, id: RepositoryId) -> Result<bool> {
     let deleted: Option<AbandonedImport> = tx
         .query(
             r"/* repositories::abandon_import */
@@ -327,10 +330,9 @@ pub(super) async fn abandon(db: &dyn Transactional, id: RepositoryId) -> Result<
         .execute()
         .await?;
         if import.fork_source_id.is_some() {
-            flag_orphans(&mut tx, id, &import.fileserver_ids.0).await?;
+            flag_orphans(tx, id, &import.fileserver_ids.0).await?;
         }
     }
-    tx.commit().await?;
     Ok(deleted.is_some())
 }
 

@@ -1,14 +1,18 @@
 //! Tells the forks and imports that are running from those that were interrupted.
 //!
-//! The difference only decides what is reported. Nothing is deleted because of it.
+//! The difference alone deletes nothing: only the disks can show that a creation is empty.
 
 use std::time::Duration;
 
+use trued_model::audit::AuditAction;
 use trued_model::id::RepositoryId;
 use trued_model::sql::EngineRow;
 use trued_model::{Millis, Timestamp};
 
 use super::import::Import;
+use crate::access::audit::AuditEvent;
+use crate::engine::transaction::Tx;
+use crate::engine::values::Ids;
 use crate::{Database, Result};
 
 /// How often a process calls [`renew`] while it creates a repository.
@@ -24,6 +28,8 @@ pub struct UnfinishedCreation {
     /// The source of a fork, and the version that its refs were read at.
     pub source: Option<(RepositoryId, i64)>,
     pub started_at: Timestamp,
+    /// Time of the last renewal.
+    pub active_at: Timestamp,
     pub is_running: bool,
 }
 
@@ -35,6 +41,7 @@ impl<R: EngineRow> sqlx::FromRow<'_, R> for UnfinishedCreation {
             plan: Import::from_row(row)?,
             source: source.zip(version),
             started_at: row.read("created_at")?,
+            active_at: row.read("active_at")?,
             is_running: row.read("is_running")?,
         })
     }
@@ -62,7 +69,7 @@ pub async fn find(db: &Database, id: RepositoryId) -> Result<Option<UnfinishedCr
         r"/* unfinished::find */
           SELECT id, COALESCE(fork_name, name) AS name, object_format, replication_factor, bytes,
                  fileserver_ids, labels, fork_source_id, fork_source_version, created_at,
-                 active_at > (SELECT now FROM clock) - $2 AS is_running
+                 active_at, active_at > (SELECT now FROM clock) - $2 AS is_running
             FROM imports
            WHERE id = $1",
     )
@@ -82,7 +89,7 @@ pub async fn interrupted(
         r"/* unfinished::interrupted */
           SELECT id, COALESCE(fork_name, name) AS name, object_format, replication_factor, bytes,
                  fileserver_ids, labels, fork_source_id, fork_source_version, created_at,
-                 FALSE AS is_running
+                 active_at, FALSE AS is_running
             FROM imports
            WHERE id > $1 AND active_at <= (SELECT now FROM clock) - $2
            ORDER BY id
@@ -93,4 +100,50 @@ pub async fn interrupted(
     .bind(limit)
     .fetch_all()
     .await
+}
+
+/// Returns whether the creation has been idle for so long, its fileservers have kept their disks,
+/// and the database knows of no copy.
+pub async fn may_expire(
+    db: &Database,
+    creation: &UnfinishedCreation,
+    idle: Duration,
+) -> Result<bool> {
+    let sql = r"/* unfinished::may_expire */
+        SELECT (SELECT now FROM clock) >= $2
+           AND NOT EXISTS (SELECT 1 FROM fileservers WHERE id {IN $3} AND root_changed_at >= $4)
+           AND NOT EXISTS (SELECT 1 FROM quarantine WHERE repository_id = $1)
+           AND NOT EXISTS (SELECT 1 FROM inventory_drift WHERE repository_id = $1)";
+    db.read(sql)
+        .bind(creation.plan.id)
+        .bind(creation.active_at + idle)
+        .bind(Ids::of(&creation.plan.fileservers))
+        .bind(creation.started_at)
+        .scalar()
+        .await
+}
+
+/// Abandons a creation. Returns `false` if it has been resumed or settled since it was read.
+pub async fn expire(db: &Database, creation: &UnfinishedCreation) -> Result<bool> {
+    let Import { id, ref name, .. } = creation.plan;
+    let mut tx = Tx::begin(db).await?;
+    let sql = r"/* unfinished::lock */
+        SELECT active_at
+          FROM imports
+         WHERE id = $1
+          {FOR UPDATE}";
+    if tx.query(sql).bind(id).optional_scalar().await? != Some(creation.active_at) {
+        return Ok(false);
+    }
+    super::import::abandon_in(&mut tx, id).await?;
+    let event = AuditEvent {
+        actor: "trued",
+        action: AuditAction::RepoAbandonImport,
+        subject: name,
+        reason: Some("it was interrupted before it stored anything"),
+        detail: serde_json::json!({ "id": id }),
+    };
+    event.insert(&mut tx).await?;
+    tx.commit().await?;
+    Ok(true)
 }
