@@ -15,6 +15,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use trued_goals::{Goal, SqlEngine};
 use trued_model::goal::SubjectKind;
+use trued_testkit::engine::set_clock_error;
 use trued_testkit::rng::TestRng;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -43,6 +44,8 @@ pub enum FaultKind {
     DatabaseReadOnly,
     /// PostgreSQL is suspended, or another process holds the write lock of SQLite.
     DatabaseHangs,
+    /// Not in [`ALL_KINDS`], because the routing map assumes that it does not happen.
+    DatabaseClockStepped,
     GoalBroken,
 }
 
@@ -227,6 +230,7 @@ impl FaultInjector {
                     FaultKind::DatabaseRestarted,
                     FaultKind::DatabaseReadOnly,
                     FaultKind::DatabaseHangs,
+                    FaultKind::DatabaseClockStepped,
                 ];
                 let node = if databases.contains(&kind) { DATABASE } else { SHARED_SERVICES };
                 let free = !self.is_busy(node);
@@ -358,7 +362,7 @@ impl FaultInjector {
 fn min_duration(kind: FaultKind) -> Duration {
     match kind {
         FaultKind::ClockSkew | FaultKind::GoalBroken => Duration::from_secs(3),
-        FaultKind::GitHangs => Duration::from_secs(6),
+        FaultKind::GitHangs | FaultKind::DatabaseClockStepped => Duration::from_secs(6),
         _ => Duration::ZERO,
     }
 }
@@ -458,6 +462,11 @@ fn inject_on_shared(fleet: &mut ChaosFleet, step: ScheduledFault) -> Option<Undo
                 fleet.database.server().resume();
                 true
             })
+        }
+        FaultKind::DatabaseClockStepped => {
+            let hours = [1, -1, 8 * 24, -8 * 24, 365 * 24, -365 * 24][index(step.target >> 20, 6)];
+            set_clock_error(&fleet.database_url(), hours * 3_600).ok()?;
+            Box::new(|fleet| set_clock_error(&fleet.database_url(), 0).is_ok())
         }
         _ => break_goal(fleet, step.target)?,
     })

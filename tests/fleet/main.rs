@@ -94,12 +94,15 @@ fn nothing_acknowledged_is_lost_whatever_fails() {
     let mut schedule = FaultSchedule::generate(seed, all, |kind| {
         faults::is_supported(kind, network::in_namespace(), faketime.is_some())
     });
+    let cached_routes = seed.is_multiple_of(2);
+    if all && !cached_routes {
+        schedule.kinds.push(faults::FaultKind::DatabaseClockStepped);
+    }
     println!("selected faults: {:?}", schedule.kinds);
     for kind in &schedule.unavailable {
         trued_testkit::skip(&format!("the fault {kind:?} needs namespaces or libfaketime"));
     }
     let faketime = faketime.filter(|_| schedule.kinds.contains(&faults::FaultKind::ClockSkew));
-    let cached_routes = seed.is_multiple_of(2);
     let Some(mut fleet) = ChaosFleet::start(directory.path(), faketime, cached_routes) else {
         return trued_testkit::skip("PostgreSQL or Redis is not installed");
     };
