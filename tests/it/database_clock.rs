@@ -120,6 +120,8 @@ impl Fleet {
         wait_until("the replica is rebuilt", secs(90), || {
             check_healthy(&self.up.replicas("site"), &self.source)
         });
+        self.wait_for(&["repo", "show", "site"], |shown| shown["backup"]["due"] == false);
+        self.wait_for_status("BACKUP_STORE_REPLACED", false);
         self.up.policy().set_goal("backups-current", &["param.delay=1m"]);
         self.push();
 

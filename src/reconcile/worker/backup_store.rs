@@ -14,7 +14,7 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 use trued_backup::{BackupError, IdentityMarkers, RepositoryBackup};
 use trued_db::access::recovery_key;
-use trued_db::reconcile::recovery_hold;
+use trued_db::reconcile::{clock_state, recovery_hold};
 use trued_db::storage::backups::{self, StoreIdentity};
 use trued_db::{Database, DatabaseError};
 use trued_model::Timestamp;
@@ -108,6 +108,8 @@ impl BackupStoreMonitor {
         }
         if identity.backed_up_at >= Some(identity.marker)
             && identity.read_at >= identity.marker + MIN_MARKER_AGE
+            // A marker from the future would not be renewed until the clock has reached it.
+            && !clock_state::read(&self.db).await?.state.is_in_doubt()
         {
             self.write_marker(&identity).await?;
         }

@@ -414,17 +414,23 @@ async fn supersede_chains(
 }
 
 /// A trial restore from an earlier store says nothing about this one, and is forgotten.
+///
+/// Under a clock that is behind, a new point would seem to predate the store. It is then dated
+/// after the store, by its version so that the goal still sees progress.
 async fn record_point(tx: &mut Tx, pending: PendingBackup, point: WrittenPoint) -> Result<()> {
     tx.query(
         r"/* backups::record_point */
           INSERT INTO backup_chains
                  (repository_id, chain, base_changes, points, bytes, version, backed_up_at)
-          VALUES ($1, $2, $3, $4, $5, $6, $7)
+          VALUES ($1, $2, $3, $4, $5, $6,
+                  COALESCE((SELECT backup_store_since + $6
+                              FROM fleet_settings
+                             WHERE id = 1 AND backup_store_since > (SELECT now FROM clock)), $7))
               ON CONFLICT (repository_id, chain) DO UPDATE
              SET points = $4,
                  bytes = $5,
                  version = $6,
-                 backed_up_at = $7,
+                 backed_up_at = excluded.backed_up_at,
                  unverified_points = backup_chains.unverified_points + $4 - backup_chains.points,
                  verified_at = CASE
                                  WHEN backup_chains.verified_at < (SELECT backup_store_since
