@@ -58,7 +58,7 @@ impl PolicyEditor {
     }
 
     /// Replaces all of the operator's files with those that `edit` returns.
-    pub fn store(&self, edit: impl FnOnce(&Definitions) -> DefinitionFiles) {
+    pub fn store(&self, edit: impl Fn(&Definitions) -> DefinitionFiles) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         runtime.expect("build runtime").block_on(async {
             let db = Database::open(&self.database_url).await.expect("open database");
