@@ -44,7 +44,7 @@ pub(super) async fn tidy(
 
     let path = context.repository.to_owned();
     let tips = disk::blocking(move || Ok(RefSnapshot::read(&path, format)?.tips())).await?;
-    let stems = Vec::from_iter(incomplete.iter().map(String::as_str)).join(", ");
+    let stems = incomplete.iter().map(String::as_str).collect::<Vec<_>>().join(", ");
     objects::check_connectivity(context, &tips).await.map_err(|error| {
         RpcError::new(error.code, format!("{stems} lacks its pack or index: {}", error.message))
     })?;

@@ -109,7 +109,7 @@ impl RunQueueLimit {
             let is_restoring = matches!(answer, Ok(Ok(true)));
             match (self.is_restoring.swap(is_restoring, Ordering::Relaxed), is_restoring) {
                 (false, true) => {
-                    tracing::info!("requests wait for a CPU while replicas are restored")
+                    tracing::info!("requests wait for a CPU while replicas are restored");
                 }
                 (true, false) => tracing::info!("requests no longer wait for a CPU"),
                 _ => {}
