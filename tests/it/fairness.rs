@@ -191,15 +191,8 @@ fn greedy_client_does_not_stop_others_at_any_stage() {
     }
     clone_and_push("silent-connections");
 
-    wait_until("SATURATED names the router and the agents", secs(30), || {
-        let status = fleet.json(&["status"]);
-        let details = status["health"]["details"].as_array().expect("details");
-        let saturated = details.iter().find(|detail| detail["code"] == "SATURATED");
-        let message = saturated.map(|detail| detail["message"].to_string()).unwrap_or_default();
-        let share = ": anonymous at 127.0.0.2 has reached its share of";
-        expect_text(message.clone(), &format!("rt-1{share} router.max_concurrent_requests"))?;
-        expect_text(message, &format!("{share} agent.max_concurrent_uploads"))
-    });
+    let codes = fleet.json(&["status"])["health"]["codes"].to_string();
+    assert!(!codes.contains("SATURATED") && !codes.contains("REQUESTS_FAILING"), "{codes}");
     assert_eq!(health(&fleet), health_before, "{}", fleet.logs());
     assert!(!fleet.logs().contains("marked offline"), "{}", fleet.logs());
     drop(held);

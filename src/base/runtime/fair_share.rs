@@ -98,8 +98,10 @@ pub(crate) struct Rejection {
 }
 
 impl Rejection {
-    pub(crate) fn now(cause: LimitReached) -> Self {
-        Self { at: Instant::now(), cause }
+    /// Returns `None` for a client that has only used up its share. Any client can do that, and the
+    /// others are still served.
+    pub(crate) fn now(cause: &LimitReached) -> Option<Self> {
+        cause.share_of.is_none().then(|| Self { at: Instant::now(), cause: cause.clone() })
     }
 
     pub(crate) fn summary_if_recent(&self) -> Option<String> {
@@ -328,7 +330,7 @@ impl FairSemaphore {
 
     fn reject(&self, state: &mut State, client: &Client, shortage: Shortage) -> LimitReached {
         let error = shortage.explain(self.limit, client);
-        state.last_rejection = Some(Rejection::now(error.clone()));
+        state.last_rejection = Rejection::now(&error).or(state.last_rejection.take());
         error
     }
 }
@@ -410,7 +412,7 @@ mod tests {
         held.push(semaphore.try_acquire(&client("ci", 3)).unwrap());
         held.extend((4..100).flat_map(|host| take_all(&semaphore, &client("ci", host))));
         assert_eq!(held.len(), 497, "more addresses do not give a user everything");
-        assert_eq!(saturation(&[&semaphore]).unwrap(), "ci has reached its share of limit");
+        assert_eq!(saturation(&[&semaphore]), None, "other users are still served");
         held.extend(["ann", "bob"].iter().flat_map(|user| take_all(&semaphore, &client(user, 1))));
         assert_eq!(held.len(), 512);
         assert_eq!(saturation(&[&semaphore]).unwrap(), "limit is reached");

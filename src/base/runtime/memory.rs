@@ -217,7 +217,7 @@ impl State {
 
     fn refuse(&mut self, reached: LimitReached) -> MemoryError {
         self.metrics.count_refusal();
-        self.last_refusal = Some(Rejection::now(reached.clone()));
+        self.last_refusal = Rejection::now(&reached).or(self.last_refusal.take());
         MemoryError::InUse(reached)
     }
 }

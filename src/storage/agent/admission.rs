@@ -254,8 +254,11 @@ impl Admission {
             let phase = match decision {
                 Decision::Start { over_quota, .. } => Phase::Running { over_quota },
                 _ if observing => Phase::Running { over_quota: decision.over_quota() },
-                Decision::Shed { reason, .. } => {
-                    state.last_shed = Some(Shedding { at: now, reason });
+                Decision::Shed { reason, over_quota } => {
+                    // A client above its quota has caused its own shedding.
+                    if over_quota.is_none() {
+                        state.last_shed = Some(Shedding { at: now, reason });
+                    }
                     Phase::Negotiating
                 }
                 Decision::Wait { .. } => {

@@ -44,7 +44,7 @@ fn greedy_user_leaves_memory_for_another_at_its_address() {
         "too many concurrent requests: ci at 10.0.0.1 has reached its share of the memory for \
          clients; try again later"
     );
-    assert!(budget.saturation().unwrap().starts_with("ci at 10.0.0.1 has reached"));
+    assert_eq!(budget.saturation(), None, "other users are still served");
     let other = budget.reserve(&client("ann"), 6 * MIB).unwrap();
     drop((greedy, other));
     assert_eq!(budget.used(), 0);

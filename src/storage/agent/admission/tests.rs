@@ -201,6 +201,14 @@ async fn waiting_moves_a_job_forward_until_it_times_out() {
     }
     assert_eq!(heavy.shed(), Some(ShedReason::TimedOut));
     assert_eq!(started.elapsed().as_secs(), 200);
+    assert_eq!(admission.saturation(), None, "it was above its quota");
+
+    let light = Request::new(&admission, &client("light", 2), LIGHT);
+    let mut decisions = light.decisions.clone();
+    tokio::select! {
+        () = Arc::clone(&admission).run(CancellationToken::new()) => unreachable!(),
+        changed = decisions.changed() => changed.unwrap(),
+    }
     assert!(admission.saturation().unwrap().contains("five minutes"));
     tokio::time::advance(REPORT_FOR).await;
     assert_eq!(admission.saturation(), None);
