@@ -103,7 +103,7 @@ fn a_fileserver_that_fails_api_archives_is_reported_although_it_serves_other_que
 fn a_repository_whose_git_fails_on_every_replica_is_reported() {
     let fixture = Fixture::start(&[]);
     fixture.inject("*", "upload-pack", "exit 128");
-    fixture.wait_for_report("reads of thing keep failing", || assert!(!fixture.clones()));
+    fixture.wait_for_report("the last for thing with", || assert!(!fixture.clones()));
 }
 
 #[test]
@@ -116,24 +116,22 @@ fn a_repository_whose_pushes_hang_or_fail_on_every_replica_is_reported() {
     fixture.inject("*", "index-pack", "exec sleep 600");
     push();
     fixture.inject("*", "index-pack", "exit 128");
-    fixture.wait_for_report("pushes to thing keep failing", push);
+    fixture.wait_for_report("the last for thing with", push);
 }
 
 #[test]
 #[ignore = "runs with --full"]
-fn a_push_that_stalls_on_every_replica_is_reported_and_still_commits() {
+fn a_push_fails_if_git_hangs_after_the_upload_but_not_if_git_is_busy() {
     let fixture = Fixture::start(&[]);
     let source = trued_testkit::source::heavy(&fixture.up.sources(), "heavy", 2 << 20);
     git(&source, &["branch", "heavy"]);
-    let stall = tempfile::NamedTempFile::new().unwrap();
-    let path = stall.path().display();
-    let script = format!("git \"$@\"; while [ -e '{path}' ]; do sleep 1; done; exit");
-    fixture.inject("*", "index-pack", &script);
-    std::thread::scope(|scope| {
-        scope.spawn(|| git_client_ok(&source, &["push", &fixture.url, "heavy"]));
-        fixture.wait_for_report("pushes to thing keep failing", || ());
-        drop(stall);
-    });
+    fixture.inject("*", "index-pack", "git \"$@\"; exec sleep 600");
+    assert!(!git_client(&source, &["push", &fixture.url, "heavy"]).status.success());
+
+    fixture.inject("*", "index-pack", "git \"$@\"; timeout 25 sh -c 'while :; do :; done'; exit 0");
+    git_client_ok(&source, &["push", &fixture.url, "heavy"]);
+    let status = fixture.up.json(&["status"]).to_string();
+    assert!(!status.contains("REQUESTS_FAILING"), "{status}");
 }
 
 #[test]

@@ -6,7 +6,8 @@ use std::time::Duration;
 use trued_model::ByteSize;
 use trued_runtime::telemetry::metrics::{MetricSet, Registry, gauge_value};
 
-use crate::request_tally::RequestTally;
+use crate::request_tally::{Circumstances, RequestTally};
+use trued_model::request_counts::RequestKind;
 
 /// In seconds, from 10 ms to about 11 minutes.
 const PUSH_DURATION_BUCKETS: [f64; 9] =
@@ -89,7 +90,7 @@ trued_runtime::metrics! {
 #[derive(Debug, Clone, Default)]
 pub struct PushMetrics {
     series: PushSeries,
-    /// Feeds the web UI's charts, which need no Prometheus.
+    /// Feeds health and the web UI's charts, which need no Prometheus. Reads share it.
     pub tally: RequestTally,
 }
 
@@ -105,20 +106,26 @@ impl PushMetrics {
     }
 
     /// The outcome is `committed`, `refused`, `unavailable`, `overloaded`, `aborted` or `unknown`.
-    pub fn completed(&self, outcome: &str, pack_size: ByteSize, elapsed: Duration) {
+    pub fn completed(
+        &self,
+        outcome: &str,
+        circumstances: Circumstances<'_>,
+        pack_size: ByteSize,
+        elapsed: Duration,
+    ) {
         self.series.completed.with([outcome]).inc();
-        self.tally.count(outcome);
+        self.tally.count(RequestKind::Push, outcome, circumstances);
         self.series.bytes.inc_by(pack_size.as_u64());
         self.series.duration.observe(elapsed.as_secs_f64());
         if outcome == "committed" {
-            self.tally.add_latency(elapsed);
+            self.tally.add_latency(RequestKind::Push, elapsed);
         }
     }
 
     /// Counts a push that was rejected before it started, and therefore has no duration.
-    pub fn rejected_early(&self, outcome: &str) {
+    pub fn rejected_early(&self, outcome: &str, circumstances: Circumstances<'_>) {
         self.series.completed.with([outcome]).inc();
-        self.tally.count(outcome);
+        self.tally.count(RequestKind::Push, outcome, circumstances);
     }
 
     /// Counts a pack upload to one replica. The outcome is `ready`, `late` or the RPC error label.

@@ -55,9 +55,10 @@ mod waiting;
 
 pub use access::{AccessCheck, AccessError};
 pub use advertise::{advertise, advertise_empty};
+pub use outcome::{Refusal, RefusalKind};
 pub use policy::pre_receive::PreReceiveHook;
 pub use queue::PushQueues;
-pub use receive::first_push::{CreationFailure, receive_first_push};
+pub use receive::first_push::receive_first_push;
 pub use receive::submit::{Submission, SubmitError, check_open_to_clients, submit};
 pub use receive::{receive_pack, reject_unavailable};
 pub use ref_update::{is_empty, list_refs, populate, set_head, update_refs, update_refs_with_pack};

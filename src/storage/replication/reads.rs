@@ -355,7 +355,8 @@ impl ReadRouter {
                 && round.backup.is_none()
                 && !self.agents.budget().withdraw()
             {
-                return Err(ReadError::RetryBudgetExhausted);
+                // Retries at an agent's limit also spend the budget, and are no failure.
+                return Err(read.error.take().unwrap_or(ReadError::RetryBudgetExhausted));
             }
 
             read.tries += 1;

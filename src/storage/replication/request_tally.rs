@@ -1,99 +1,285 @@
-//! Counts a router's requests of one kind until it stores them in the database, and notices the
-//! repositories for which they keep failing.
+//! Counts how a router's requests end, and decides from that whether it is failing its clients.
+//!
+//! Only served and failed requests take part in the decision. A client can cause any number of
+//! refusals, so these must neither raise a warning nor dilute one.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use trued_model::id::RepositoryId;
-use trued_model::request_counts::RequestCounts;
+use trued_model::request_counts::{RequestCounts, RequestKind};
 
-/// The `outcome` labels of reads and pushes that failed through no fault of the client, as in the
-/// `TruedRoutersFailing` alert. One client at its limit can cause any number of `overloaded`, which
-/// the health code `SATURATED` reports instead.
-const FAILURES: [&str; 4] = ["unavailable", "broken", "aborted", "unknown"];
-/// A repository is failing once its failures span this long, which a failover or a retry does not.
+/// The `outcome` labels of requests that failed through no fault of the client.
+const FAILED: [&str; 4] = ["unavailable", "broken", "aborted", "unknown"];
+const SERVED: [&str; 2] = ["served", "committed"];
+
+/// The period over which the share of failures is measured, and its resolution.
+const WINDOW: Duration = Duration::from_mins(10);
+const SLOT: Duration = Duration::from_secs(10);
+/// A crash of one fileserver may break this many transfers, less one, without a warning.
+const MIN_FAILURES: u32 = 5;
+/// More than one failure in this many requests of a kind is too many.
+const TOLERATED_ONE_IN: u64 = 50;
+/// [`MIN_FAILURES`] among this many consecutive requests are an outage, however many were served
+/// before. A clone that fails begins with up to three requests that succeed.
+const RUN: u32 = 4 * MIN_FAILURES;
+/// One repository is failing once its failures span this long, which a failover does not, with no
+/// gap as long as the second value.
 const FAILING_AFTER: Duration = Duration::from_secs(15);
-/// Time without a failure after which a repository has recovered. A success does not show that:
-/// a clone that fails begins with requests that succeed.
 const RECOVERED_AFTER: Duration = Duration::from_secs(30);
-/// Maximum number of repositories whose failures are tracked.
-const MAX_TRACKED: usize = 10_000;
+const MAX_REPOSITORIES: usize = 10_000;
+/// How long a report outlasts its last failure. It must reach alerts and webhooks.
+const REPORTED_FOR: Duration = Duration::from_mins(2);
+/// The same while no request has been served since, so that nothing shows a recovery.
+const REPORTED_WHILE_IDLE: Duration = Duration::from_mins(9);
 
-#[derive(Debug, Clone, Copy)]
-struct FailurePeriod {
-    first: Instant,
-    last: Instant,
+/// What a request was for and why it ended, as far as its counter knows.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Circumstances<'a> {
+    pub repository: Option<RepositoryId>,
+    /// The message for the client.
+    pub cause: &'a str,
 }
 
-/// Clones share their counts.
+impl<'a> Circumstances<'a> {
+    pub const fn new(repository: RepositoryId, cause: &'a str) -> Self {
+        Self { repository: Some(repository), cause }
+    }
+
+    pub const fn because(cause: &'a str) -> Self {
+        Self { repository: None, cause }
+    }
+}
+
+/// Evidence that the router is failing its clients, as of the last failure that showed it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct FailureReport {
+    pub kind: RequestKind,
+    /// Requests of that kind in the ten minutes before.
+    pub failed: u64,
+    pub served: u64,
+    pub repository: Option<RepositoryId>,
+    pub cause: String,
+    at: Instant,
+}
+
+/// The requests of one kind that ended within one [`SLOT`].
+#[derive(Debug)]
+struct Slot {
+    start: Instant,
+    served: u64,
+    failed: u64,
+}
+
+#[derive(Debug, Default)]
+struct Series {
+    /// Not yet stored for the charts.
+    counts: RequestCounts,
+    /// Oldest first.
+    slots: VecDeque<Slot>,
+}
+
+impl Series {
+    fn add(&mut self, has_failed: bool, now: Instant) {
+        if self.slots.back().is_none_or(|slot| now - slot.start >= SLOT) {
+            self.slots.retain(|slot| now - slot.start < WINDOW + SLOT);
+            self.slots.push_back(Slot { start: now, served: 0, failed: 0 });
+        }
+        if let Some(slot) = self.slots.back_mut() {
+            *if has_failed { &mut slot.failed } else { &mut slot.served } += 1;
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+struct State {
+    reads: Series,
+    pushes: Series,
+    /// A bit for each of the last [`RUN`] requests, set if it failed. The lowest is the newest.
+    latest: u32,
+    /// When the last [`MIN_FAILURES`] failures happened.
+    failure_times: VecDeque<Instant>,
+    /// The first and the last failure of each repository.
+    repositories: BTreeMap<RepositoryId, (Instant, Instant)>,
+    report: Option<FailureReport>,
+}
+
+impl State {
+    const fn series(&mut self, kind: RequestKind) -> &mut Series {
+        match kind {
+            RequestKind::Read => &mut self.reads,
+            RequestKind::Push => &mut self.pushes,
+        }
+    }
+
+    fn add(&mut self, kind: RequestKind, has_failed: bool) {
+        self.series(kind).add(has_failed, Instant::now());
+        self.latest = (self.latest << 1 | u32::from(has_failed)) & ((1 << RUN) - 1);
+    }
+
+    /// Renews the report if the failure that was just added is one too many.
+    fn judge(&mut self, kind: RequestKind, circumstances: Circumstances<'_>) {
+        let Circumstances { repository, cause } = circumstances;
+        let at = Instant::now();
+        let slots = &self.series(kind).slots;
+        let failed: u64 = slots.iter().map(|slot| slot.failed).sum();
+        let served: u64 = slots.iter().map(|slot| slot.served).sum();
+        let is_frequent =
+            failed >= u64::from(MIN_FAILURES) && failed * TOLERATED_ONE_IN > failed + served;
+        let is_run = self.extends_run(at);
+        let is_lasting = repository.is_some_and(|id| self.keeps_failing(id, at));
+        if is_frequent || is_run || is_lasting {
+            let cause = cause.to_owned();
+            self.report = Some(FailureReport { kind, failed, served, repository, cause, at });
+        }
+    }
+
+    fn extends_run(&mut self, now: Instant) -> bool {
+        if self.failure_times.len() == MIN_FAILURES as usize {
+            self.failure_times.pop_front();
+        }
+        self.failure_times.push_back(now);
+        self.latest.count_ones() >= MIN_FAILURES
+            && self.failure_times.iter().all(|at| now - *at <= WINDOW)
+    }
+
+    /// Notices a repository whose failures the traffic of all others would hide.
+    fn keeps_failing(&mut self, id: RepositoryId, now: Instant) -> bool {
+        let earlier = self.repositories.remove(&id);
+        let earlier = earlier.filter(|(_, last)| now - *last < RECOVERED_AFTER);
+        let first = earlier.map_or(now, |(first, _)| first);
+        if self.repositories.len() < MAX_REPOSITORIES {
+            self.repositories.insert(id, (first, now));
+        }
+        now - first >= FAILING_AFTER
+    }
+}
+
+/// One router's reads and pushes. Clones share their counts.
 #[derive(Debug, Clone, Default)]
-pub struct RequestTally {
-    counts: Arc<Mutex<RequestCounts>>,
-    failures: Arc<Mutex<BTreeMap<RepositoryId, FailurePeriod>>>,
-}
+pub struct RequestTally(Arc<Mutex<State>>);
 
 impl RequestTally {
-    pub fn count(&self, outcome: &str) {
-        let mut counts = self.counts.lock();
+    /// Counts a request by the `outcome` label of its metric.
+    pub fn count(&self, kind: RequestKind, outcome: &str, circumstances: Circumstances<'_>) {
+        let has_failed = FAILED.contains(&outcome);
+        let mut state = self.0.lock();
+        let counts = &mut state.series(kind).counts;
         counts.requests += 1;
-        counts.failed += i64::from(FAILURES.contains(&outcome));
-    }
-
-    /// Attributes an outcome to its repository, in addition to [`Self::count`].
-    pub fn attribute(&self, id: RepositoryId, outcome: &str) {
-        if FAILURES.contains(&outcome) {
-            self.record_failure(id);
+        counts.failed += i64::from(has_failed);
+        if has_failed || SERVED.contains(&outcome) {
+            state.add(kind, has_failed);
+        }
+        if has_failed {
+            state.judge(kind, circumstances);
         }
     }
 
-    /// Records that the repository has failed a client, or keeps one waiting for too long.
-    pub fn record_failure(&self, id: RepositoryId) {
-        let now = Instant::now();
-        let mut failures = self.failures.lock();
-        if failures.len() < MAX_TRACKED || failures.contains_key(&id) {
-            failures.entry(id).or_insert(FailurePeriod { first: now, last: now }).last = now;
-        }
+    /// Counts a served request that the charts omit, such as an LFS transfer.
+    pub fn count_uncharted(&self, kind: RequestKind) {
+        self.0.lock().add(kind, false);
     }
 
-    /// Returns the repositories that keep failing, and forgets those that have recovered.
-    pub fn failing_repositories(&self) -> Vec<RepositoryId> {
-        let mut failures = self.failures.lock();
-        failures.retain(|_, period| period.last.elapsed() < RECOVERED_AFTER);
-        let failing =
-            failures.iter().filter(|(_, period)| period.last - period.first >= FAILING_AFTER);
-        failing.map(|(id, _)| *id).collect()
-    }
-
-    pub fn add_latency(&self, latency: Duration) {
-        self.counts.lock().add_latency(latency);
+    pub fn add_latency(&self, kind: RequestKind, latency: Duration) {
+        self.0.lock().series(kind).counts.add_latency(latency);
     }
 
     /// Returns the counts since the last call.
-    pub fn take(&self) -> RequestCounts {
-        std::mem::take(&mut *self.counts.lock())
+    pub fn take(&self, kind: RequestKind) -> RequestCounts {
+        std::mem::take(&mut self.0.lock().series(kind).counts)
+    }
+
+    /// Returns the report, if the router is failing. Forgets the repositories that have recovered.
+    pub fn failure_report(&self) -> Option<FailureReport> {
+        let mut state = self.0.lock();
+        state.repositories.retain(|_, (_, last)| last.elapsed() < RECOVERED_AFTER);
+        let lifetime = if state.latest & 1 == 1 { REPORTED_WHILE_IDLE } else { REPORTED_FOR };
+        state.report.take_if(|report| report.at.elapsed() >= lifetime);
+        state.report.clone()
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use RequestKind::{Push, Read};
+    use tokio::time::advance;
+    use trued_testkit::rng::TestRng;
+
+    fn serve(tally: &RequestTally, count: usize) {
+        for _ in 0..count {
+            tally.count(Read, "served", Circumstances::default());
+        }
+    }
+
+    fn fail(tally: &RequestTally, kind: RequestKind, id: i64) {
+        tally.count(kind, "unavailable", Circumstances::new(RepositoryId(id), "no route"));
+    }
 
     #[tokio::test(start_paused = true)]
-    async fn only_lasting_failures_that_are_not_refusals_mark_a_repository() {
-        let tally = RequestTally::default();
-        tally.attribute(RepositoryId(3), "broken");
-        for _ in 0..2 {
-            assert_eq!(tally.failing_repositories(), []);
-            for (id, outcome) in [(1, "broken"), (1, "served"), (2, "refused"), (2, "overloaded")] {
-                tally.attribute(RepositoryId(id), outcome);
+    async fn five_failures_in_a_row_are_reported_whatever_surrounds_them() {
+        for seed in 0..200 {
+            let mut rng = TestRng::new(seed);
+            let tally = RequestTally::default();
+            serve(&tally, rng.index(5_000));
+            for id in 1..=5 {
+                assert_eq!(tally.failure_report(), None, "seed {seed}");
+                advance(Duration::from_secs(rng.below(30))).await;
+                serve(&tally, rng.index(4));
+                for _ in 0..rng.index(100) {
+                    tally.count(Read, "refused", Circumstances::default());
+                }
+                fail(&tally, [Read, Push][rng.index(2)], id);
             }
-            tokio::time::advance(FAILING_AFTER).await;
+            serve(&tally, rng.index(5_000));
+            advance(Duration::from_mins(1)).await;
+            assert_eq!(tally.failure_report().unwrap().cause, "no route", "seed {seed}");
+            advance(Duration::from_mins(8)).await;
+            assert_eq!(tally.failure_report(), None, "seed {seed}");
         }
-        assert_eq!(tally.failing_repositories(), [RepositoryId(1)]);
-        tokio::time::advance(RECOVERED_AFTER).await;
-        assert_eq!(tally.failing_repositories(), []);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn scattered_failures_are_reported_above_two_percent_of_their_kind() {
+        for (kind, between, is_reported) in [(Read, 48, true), (Read, 49, false), (Push, 999, true)]
+        {
+            let tally = RequestTally::default();
+            for id in 1..=5 {
+                advance(Duration::from_mins(2)).await;
+                serve(&tally, between);
+                fail(&tally, kind, id);
+            }
+            assert_eq!(tally.failure_report().is_some(), is_reported, "{kind} {between}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn rare_failures_and_refusals_are_not_reported() {
+        let tally = RequestTally::default();
+        for _ in 0..20 {
+            advance(Duration::from_mins(3)).await;
+            fail(&tally, Read, 1);
+            for outcome in ["refused", "overloaded", "abandoned"] {
+                tally.count(Read, outcome, Circumstances::new(RepositoryId(1), "no"));
+            }
+            assert_eq!(tally.failure_report(), None);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn one_repository_that_keeps_failing_is_reported_on_a_busy_router() {
+        let tally = RequestTally::default();
+        for _ in 0..2 {
+            assert_eq!(tally.failure_report(), None);
+            fail(&tally, Read, 7);
+            serve(&tally, 1_000);
+            advance(FAILING_AFTER).await;
+        }
+        assert_eq!(tally.failure_report().unwrap().repository, Some(RepositoryId(7)));
+        advance(REPORTED_FOR).await;
+        assert_eq!(tally.failure_report(), None);
     }
 }

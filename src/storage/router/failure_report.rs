@@ -1,13 +1,13 @@
-//! Describes what keeps failing on this router, for the health code `REQUESTS_FAILING`.
+//! Describes what is failing on this router, for the health code `REQUESTS_FAILING`.
 
 use std::sync::Arc;
 
 use trued_db::Database;
 use trued_db::access::component_status::request_failures;
 use trued_db::storage::repositories;
-use trued_model::humanize::format_list;
+use trued_model::humanize::{format_count, format_list};
 use trued_replication::diagnosis::SuspectReplicas;
-use trued_replication::request_tally::RequestTally;
+use trued_replication::request_tally::{FailureReport, RequestTally};
 
 /// Fileservers that a report names. The rest are counted.
 const MAX_NAMES: usize = 3;
@@ -15,8 +15,7 @@ const MAX_NAMES: usize = 3;
 #[derive(Debug, Clone)]
 pub(crate) struct FailureReporter {
     pub(crate) router: String,
-    pub(crate) reads: RequestTally,
-    pub(crate) pushes: RequestTally,
+    pub(crate) tally: RequestTally,
     pub(crate) suspects: Arc<SuspectReplicas>,
 }
 
@@ -29,19 +28,23 @@ impl FailureReporter {
             let names = format_list(&fileservers, MAX_NAMES);
             messages.push(format!("git hangs or fails on {names}"));
         }
-        for (requests, tally) in [("reads of", &self.reads), ("pushes to", &self.pushes)] {
-            let failing = tally.failing_repositories();
-            let Some((id, others)) = failing.split_first() else { continue };
-            let repository = repositories::by_id(db, *id).await?;
-            let name = repository.map_or_else(|| format!("repository {id}"), |found| found.name);
-            messages.push(match others.len() {
-                0 => format!("{requests} {name} keep failing"),
-                count => format!("{requests} {name} and {count} more keep failing"),
-            });
+        if let Some(report) = self.tally.failure_report() {
+            messages.push(describe(db, report).await?);
         }
         if messages.is_empty() {
             return Ok(());
         }
         request_failures::record(db, &self.router, &messages.join("; ")).await
     }
+}
+
+async fn describe(db: &Database, report: FailureReport) -> trued_db::Result<String> {
+    let FailureReport { kind, failed, served, repository, cause, .. } = report;
+    let repository = match repository {
+        Some(id) => repositories::by_id(db, id).await?,
+        None => None,
+    };
+    let name = repository.map_or_else(String::new, |found| format!(" for {}", found.name));
+    let requests = format_count(failed + served, kind.as_str());
+    Ok(format!("{failed} of {requests} failed, the last{name} with: {cause}"))
 }

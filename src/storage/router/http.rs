@@ -111,7 +111,7 @@ async fn handle(
     }
 
     let Some(target) = GitRequestTarget::parse(uri.path(), uri.query()) else {
-        frontend.rejections.count(Access::Read, "refused");
+        frontend.rejections.count(Access::Read, "refused", "");
         return responses::not_found();
     };
     let mut invalid_body = None;
@@ -145,7 +145,7 @@ async fn handle(
     let credentials = match parse_credentials(headers) {
         Ok(credentials) => credentials,
         Err(AuthHeaderError::Malformed) => {
-            frontend.rejections.count(access, "refused");
+            frontend.rejections.count(access, "refused", "");
             log_denial(address.network(), &target.name, access, MALFORMED_CREDENTIALS);
             return responses::unauthorized();
         }

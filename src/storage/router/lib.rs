@@ -86,11 +86,12 @@ impl Router {
     /// Returns the route cache, which reports whether reads are possible while the database is
     /// down.
     pub fn start(self, shutdown: &Shutdown, listener: TcpListener) -> Arc<RouteCache> {
-        let metrics: Arc<RouterMetrics> = Arc::new(self.registry.register());
+        let tally = self.push_coordinator.metrics.tally.clone();
+        let metrics = Arc::new(self.registry.register::<RouterMetrics>().sharing(tally));
         let route_cache = self.start_route_cache(shutdown, &metrics);
         let reads = self.start_reads(shutdown);
         let recent_reads = self.start_recording_reads(shutdown);
-        self.start_request_history(shutdown, &metrics, Arc::clone(&reads.suspects));
+        self.start_request_history(shutdown, Arc::clone(&reads.suspects));
         // A push coordinator belongs to one router, so this cell is still empty.
         let _ = self.push_coordinator.health_tracker.set(Arc::clone(&reads.health_tracker));
         let limits = Arc::new(ConcurrencyLimits::new(&self.settings, self.database.clone()));
@@ -146,6 +147,7 @@ impl Router {
                 service: service.clone(),
                 authorizer,
                 metrics: ssh_metrics,
+                rejections: Arc::clone(&rejections),
             };
             shutdown.spawn_once(ssh::serve(listener, frontend, shutdown.clone()));
         }
@@ -222,27 +224,13 @@ impl Router {
         recent_reads
     }
 
-    fn start_request_history(
-        &self,
-        shutdown: &Shutdown,
-        metrics: &RouterMetrics,
-        suspects: Arc<SuspectReplicas>,
-    ) {
-        let reads = metrics.tally.clone();
-        let pushes = self.push_coordinator.metrics.tally.clone();
+    fn start_request_history(&self, shutdown: &Shutdown, suspects: Arc<SuspectReplicas>) {
+        let tally = self.push_coordinator.metrics.tally.clone();
         let db = self.database.clone();
-        let failures = FailureReporter {
-            router: self.name.clone(),
-            reads: reads.clone(),
-            pushes: pushes.clone(),
-            suspects,
-        };
+        let failures =
+            FailureReporter { router: self.name.clone(), tally: tally.clone(), suspects };
         shutdown.spawn_support("request history", move |stop| {
-            RequestHistory::new(reads.clone(), pushes.clone()).run(
-                db.clone(),
-                failures.clone(),
-                stop,
-            )
+            RequestHistory::new(tally.clone()).run(db.clone(), failures.clone(), stop)
         });
     }
 

@@ -3,7 +3,8 @@
 
 use std::time::Duration;
 
-use trued_replication::request_tally::RequestTally;
+use trued_model::request_counts::RequestKind;
+use trued_replication::request_tally::{Circumstances, RequestTally};
 use trued_runtime::telemetry::metrics::{MetricSet, Registry};
 
 /// In seconds. An advertisement takes milliseconds and a failover takes seconds.
@@ -45,7 +46,7 @@ trued_runtime::metrics! {
 #[derive(Debug, Clone, Default)]
 pub struct RouterMetrics {
     series: RouterSeries,
-    /// Feeds the web UI's charts, which need no Prometheus.
+    /// Feeds health and the web UI's charts, which need no Prometheus.
     pub tally: RequestTally,
 }
 
@@ -56,9 +57,14 @@ impl MetricSet for RouterMetrics {
 }
 
 impl RouterMetrics {
-    pub fn count_read(&self, outcome: &'static str) {
+    /// Counts the reads in the tally of the router's pushes.
+    pub fn sharing(self, tally: RequestTally) -> Self {
+        Self { tally, ..self }
+    }
+
+    pub fn count_read(&self, outcome: &'static str, circumstances: Circumstances<'_>) {
         self.series.reads.with([outcome]).inc();
-        self.tally.count(outcome);
+        self.tally.count(RequestKind::Read, outcome, circumstances);
     }
 
     pub fn count_failover(&self) {
@@ -71,7 +77,7 @@ impl RouterMetrics {
 
     pub fn observe_first_byte(&self, after: Duration) {
         self.series.first_byte.observe(after.as_secs_f64());
-        self.tally.add_latency(after);
+        self.tally.add_latency(RequestKind::Read, after);
     }
 
     pub fn adjust_running_reads(&self, change: i64) {
@@ -124,7 +130,7 @@ mod tests {
     fn router_metrics_are_exported() {
         let registry = Registry::default();
         let router: RouterMetrics = registry.register();
-        router.count_read("served");
+        router.count_read("served", Circumstances::default());
         router.count_bytes_sent(10);
         router.adjust_running_reads(1);
         router.observe_first_byte(Duration::from_millis(3));

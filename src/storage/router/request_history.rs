@@ -28,15 +28,14 @@ struct Batch {
 
 #[derive(Debug)]
 pub(crate) struct RequestHistory {
-    tallies: [(RequestKind, RequestTally); 2],
+    tally: RequestTally,
     /// Oldest first.
     pending: VecDeque<Batch>,
 }
 
 impl RequestHistory {
-    pub(crate) fn new(reads: RequestTally, pushes: RequestTally) -> Self {
-        let tallies = [(RequestKind::Read, reads), (RequestKind::Push, pushes)];
-        Self { tallies, pending: VecDeque::new() }
+    pub(crate) const fn new(tally: RequestTally) -> Self {
+        Self { tally, pending: VecDeque::new() }
     }
 
     /// Flushes periodically, and once more after `stop` is cancelled.
@@ -59,10 +58,10 @@ impl RequestHistory {
     /// A batch is counted twice if its commit succeeds without an answer. A chart tolerates that
     /// better than losing the failures during a database outage.
     async fn flush(&mut self, db: &Database) {
-        for (kind, tally) in &self.tallies {
-            let counts = tally.take();
+        for &kind in RequestKind::ALL {
+            let counts = self.tally.take(kind);
             if counts != RequestCounts::default() {
-                self.pending.push_back(Batch { kind: *kind, counts, taken_at: Instant::now() });
+                self.pending.push_back(Batch { kind, counts, taken_at: Instant::now() });
             }
         }
         while self.pending.len() > MAX_PENDING {
@@ -92,16 +91,17 @@ mod tests {
     async fn failures_during_a_database_outage_are_stored_afterwards() {
         let scratch = ScratchDatabase::sqlite().await.unwrap();
         let db = scratch.database();
-        let reads = RouterMetrics::default();
         let pushes = PushMetrics::default();
-        let mut history = RequestHistory::new(reads.tally.clone(), pushes.tally.clone());
+        let reads = RouterMetrics::default().sharing(pushes.tally.clone());
+        let mut history = RequestHistory::new(pushes.tally.clone());
+        let unknown = trued_replication::request_tally::Circumstances::default();
         for outcome in ["served", "refused", "abandoned", "overloaded", "broken"] {
-            reads.count_read(outcome);
+            reads.count_read(outcome, unknown);
         }
         reads.observe_first_byte(Duration::from_millis(4));
-        pushes.completed("committed", ByteSize::ZERO, Duration::from_millis(90));
-        pushes.completed("aborted", ByteSize::ZERO, Duration::from_millis(1));
-        pushes.rejected_early("unavailable");
+        pushes.completed("committed", unknown, ByteSize::ZERO, Duration::from_millis(90));
+        pushes.completed("aborted", unknown, ByteSize::ZERO, Duration::from_millis(1));
+        pushes.rejected_early("unavailable", unknown);
 
         query(db, "ALTER TABLE request_minutes RENAME TO away").execute().await.unwrap();
         history.flush(db).await;

@@ -15,7 +15,7 @@ pub use host_keys::{HostKeyError, HostKeys};
 use crate::RouterSettings;
 use crate::authorize::Authorizer;
 use crate::metrics::SshMetrics;
-use crate::service::GitService;
+use crate::service::{GitService, RejectionCounter};
 use parking_lot::Mutex;
 use russh::keys::Algorithm;
 use russh::server::Config;
@@ -69,6 +69,7 @@ pub(crate) struct SshFrontend {
     pub(crate) service: GitService,
     pub(crate) authorizer: Arc<Authorizer>,
     pub(crate) metrics: SshMetrics,
+    pub(crate) rejections: Arc<RejectionCounter>,
 }
 
 /// State shared by all connections.
@@ -81,6 +82,7 @@ struct Server {
     service: GitService,
     authorizer: Arc<Authorizer>,
     metrics: SshMetrics,
+    rejections: Arc<RejectionCounter>,
     /// Connections that have not authenticated yet.
     logins: Shares,
     tasks: Shutdown,
@@ -114,7 +116,8 @@ impl Server {
 /// Accepts connections until shutdown. Running commands then finish in `tasks`.
 pub(crate) async fn serve(ssh: SshListener, frontend: SshFrontend, tasks: Shutdown) {
     let SshListener { listener, host_keys, key_source } = ssh;
-    let SshFrontend { settings, max_inflated_size, service, authorizer, metrics } = frontend;
+    let SshFrontend { settings, max_inflated_size, service, authorizer, metrics, rejections } =
+        frontend;
     let connections = settings.max_concurrent_requests * CONNECTIONS_PER_REQUEST;
     let server = Arc::new(Server {
         config: Mutex::new(Arc::new(config(host_keys))),
@@ -125,6 +128,7 @@ pub(crate) async fn serve(ssh: SshListener, frontend: SshFrontend, tasks: Shutdo
         service,
         authorizer,
         metrics,
+        rejections,
         logins: Shares::new(MAX_LOGINS),
         tasks: tasks.clone(),
     });

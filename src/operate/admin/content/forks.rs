@@ -140,7 +140,7 @@ pub(super) fn explain_failure(
         ForkError::Exists => AdminError::refused(format!("repository {name:?} already exists")),
         ForkError::Create(CreateError::Database(error)) => error.into(),
         ForkError::Create(_) | ForkError::Forbidden(_) => AdminError::refused(message),
-        ForkError::Unavailable(_) => AdminError::unavailable(message),
+        ForkError::Unavailable(_) | ForkError::Overloaded(_) => AdminError::unavailable(message),
         ForkError::Invalid(_) => AdminError::bad_request(message),
     }
 }

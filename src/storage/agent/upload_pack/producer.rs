@@ -244,7 +244,7 @@ impl Producer {
                 _ = samples.tick() => {
                     self.sample(git);
                     if stdout_open && last_output.elapsed() > OUTPUT_TIMEOUT {
-                        return Err(interrupted("timed out waiting for output from git"));
+                        return Err(self.timed_out());
                     }
                 }
             }
@@ -489,6 +489,18 @@ impl Producer {
                 reason: format!("{LIMIT_EXCEEDED}the request needs more memory than {limit}"),
             },
             None => interrupted("git ran out of memory"),
+        }
+    }
+
+    /// Returns the failure of a read that has worked for too long without output. A hung git is
+    /// noticed much earlier, so the request would keep every other replica as busy.
+    fn timed_out(&self) -> GitFailure {
+        if !self.can_fail_over() || self.options.is_repair() {
+            return interrupted("timed out waiting for output from git");
+        }
+        GitFailure {
+            kind: FailureKind::InvalidRequest,
+            reason: format!("{LIMIT_EXCEEDED}the request needs more than {OUTPUT_TIMEOUT:?}"),
         }
     }
 

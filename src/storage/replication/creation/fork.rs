@@ -93,6 +93,9 @@ pub enum ForkError {
     /// A retry may succeed.
     #[error("{0}")]
     Unavailable(String),
+    /// The fork needs more memory or time than it can have now.
+    #[error("{0}")]
+    Overloaded(String),
     /// The client may not create these refs, or has lost its access.
     #[error("{0}")]
     Forbidden(String),
@@ -108,7 +111,7 @@ impl From<DatabaseError> for ForkError {
 
 impl From<MemoryError> for ForkError {
     fn from(error: MemoryError) -> Self {
-        Self::Unavailable(error.to_string())
+        Self::Overloaded(error.to_string())
     }
 }
 
@@ -220,7 +223,7 @@ impl RepositoryCreator {
             is_spread,
         };
         let work = self.while_renewing(id, Box::pin(fork.complete(&mut creation, chosen)));
-        let timed_out = |_| Err(ForkError::Unavailable("the fork timed out".to_owned()));
+        let timed_out = |_| Err(ForkError::Overloaded("the fork timed out".to_owned()));
         let created = match timeout(forking::TIMEOUT, work).await.unwrap_or_else(timed_out) {
             Ok(created) => created,
             Err(error) => return fork.abandon(error).await,

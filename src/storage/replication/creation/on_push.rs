@@ -4,7 +4,7 @@
 use super::import::ImportError;
 use super::quota::Account;
 use super::{Creation, NoQuorum, PlacementError, RepositoryCreator, Upload};
-use crate::push::CreationFailure;
+use crate::push::Refusal;
 use std::collections::BTreeSet;
 use tokio::time::Instant;
 use trued_db::DatabaseError;
@@ -93,20 +93,20 @@ impl From<PlacementError> for CreateError {
     }
 }
 
-impl From<CreateError> for CreationFailure {
+impl From<CreateError> for Refusal {
     fn from(error: CreateError) -> Self {
         match error {
             CreateError::InvalidName(_)
             | CreateError::GitSuffix(_)
             | CreateError::Reserved(_)
             | CreateError::StorageLimit(_)
-            | CreateError::QuotaExceeded(_) => Self::Rejected(error.to_string()),
+            | CreateError::QuotaExceeded(_) => Self::forbidden(error.to_string()),
+            CreateError::PlacementRule(_)
+            | CreateError::ImportInProgress(_)
+            | CreateError::Recovering => Self::held(error.to_string()),
             CreateError::DiskFull
             | CreateError::TooFewReplicas { .. }
-            | CreateError::PlacementRule(_)
-            | CreateError::ImportInProgress(_)
-            | CreateError::Recovering
-            | CreateError::Database(_) => Self::Unavailable(error.to_string()),
+            | CreateError::Database(_) => Self::unavailable(error.to_string()),
         }
     }
 }

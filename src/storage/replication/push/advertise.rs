@@ -4,9 +4,10 @@
 //! because repositories do not share objects.
 
 use super::deadline::QueueDeadline;
-use super::outcome::{OUTCOME_OVERLOADED, OUTCOME_UNAVAILABLE};
+use super::outcome::{OUTCOME_OVERLOADED, OUTCOME_UNAVAILABLE, Refusal, RefusalKind};
 use super::snapshot::PushSnapshot;
 use super::{DATABASE_DOWN_MESSAGE, PushCoordinator, PushError, waiting};
+use crate::request_tally::Circumstances;
 use bytes::{Bytes, BytesMut};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -44,13 +45,12 @@ pub async fn advertise(
     version: u8,
 ) -> Result<Bytes, PushError> {
     let result = build_advertisement(coordinator, repository, client, version).await;
-    let outcome = match &result {
-        Err(PushError::Unavailable(_)) => OUTCOME_UNAVAILABLE,
-        Err(PushError::Overloaded(_)) => OUTCOME_OVERLOADED,
+    let (outcome, cause) = match &result {
+        Err(PushError::Unavailable(cause)) => (OUTCOME_UNAVAILABLE, cause),
+        Err(PushError::Overloaded(cause)) => (OUTCOME_OVERLOADED, cause),
         _ => return result,
     };
-    coordinator.metrics.rejected_early(outcome);
-    coordinator.metrics.tally.attribute(repository, outcome);
+    coordinator.metrics.rejected_early(outcome, Circumstances::new(repository, cause));
     result
 }
 
@@ -107,30 +107,21 @@ async fn build_advertisement(
                 tracing::debug!(error, "cannot check for an open push");
             })
             .unwrap_or_default();
-        if let Some(previous) = &previous {
+        if let Some(previous) = previous {
             deadline.extend(previous.recovery_time);
-        }
-        let blocking_push = previous.map(|previous| previous.description);
-        let has_timed_out = if blocking_push.is_some() {
             mismatch_since = Instant::now();
-            deadline.has_passed().await
-        } else {
-            mismatch_since.elapsed() >= MISMATCH_GRACE
-        };
-        if has_timed_out {
-            return Err(PushError::Unavailable(timeout_message(blocking_push, deadline.waited())));
+            if deadline.has_passed().await {
+                let Refusal { kind, reason, .. } = previous.awaited.timed_out(deadline.waited());
+                return Err(match kind {
+                    RefusalKind::Overloaded => PushError::Overloaded(reason),
+                    _ => PushError::Unavailable(reason),
+                });
+            }
+        } else if mismatch_since.elapsed() >= MISMATCH_GRACE {
+            let reason = "no reachable replica of this repository has the authoritative refs";
+            return Err(PushError::Unavailable(reason.to_owned()));
         }
         tokio::time::sleep(coordinator.rng.jitter(POLL_INTERVAL)).await;
-    }
-}
-
-/// Explains why no refs could be advertised. `blocking_push` describes the open push, if any.
-fn timeout_message(blocking_push: Option<String>, waited: Duration) -> String {
-    match blocking_push {
-        Some(blocking_push) => {
-            format!("waited {} s for {blocking_push}: try again", waited.as_secs())
-        }
-        None => "no reachable replica of this repository has the authoritative refs".to_owned(),
     }
 }
 

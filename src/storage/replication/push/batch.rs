@@ -10,11 +10,12 @@ use super::access::AccessError;
 use super::commands::ReceivePackRequest;
 use super::commit::{CommitOutcome, PushTransaction};
 use super::limits::Growth;
-use super::outcome::Refusal;
+use super::outcome::{Refusal, RefusalKind};
 use super::policy::{Policy, Rejections};
 use super::queue::{PushQueue, QueuedPush, SymrefTargets, Waiter};
 use super::snapshot::{AuthoritativeRefs, PushSnapshot};
 use super::upload::discard_staged;
+use super::waiting::Awaited;
 use super::{DATABASE_DOWN_MESSAGE, PushCoordinator, policy};
 use std::sync::Arc;
 use std::time::Duration;
@@ -49,12 +50,8 @@ pub(super) enum QueueOutcome {
     Finished(CommitOutcome, RefResults),
     /// Nothing to change: every command was rejected or is a no-op.
     NoChange(RefResults),
-    /// The push is not permitted, with a message for the client.
-    Forbidden(String),
-    Removed,
-    /// The push cannot be opened now through no fault of the client, with a message.
-    Unavailable(String),
-    ClientGone,
+    /// The push was never opened.
+    Refused(Refusal),
 }
 
 /// The result of offering a push to a batch.
@@ -68,8 +65,8 @@ pub(super) enum QueueStep {
     NewReplicas(Arc<PushSnapshot>),
     /// A repair holds the write barrier.
     Paused,
-    /// Try again. Contains a noun phrase that completes the message "waited 30 s for …".
-    WaitFor(String),
+    /// Try again.
+    WaitFor(Awaited),
     /// An earlier push is still open.
     Blocked(BlockingPush),
     /// The batch failed its vote or got no memory. Try again alone.
@@ -77,23 +74,27 @@ pub(super) enum QueueStep {
 }
 
 impl QueueStep {
-    pub(super) fn behind_other_pushes() -> Self {
-        Self::WaitFor("other pushes to this repository".to_owned())
+    pub(super) const fn behind_other_pushes() -> Self {
+        Self::WaitFor(Awaited::OtherPushes)
     }
 
-    const fn removed() -> Self {
-        Self::Done(QueueOutcome::Removed)
+    const fn refused(refusal: Refusal) -> Self {
+        Self::Done(QueueOutcome::Refused(refusal))
+    }
+
+    fn removed() -> Self {
+        Self::refused(Refusal::new(RefusalKind::Removed, "the repository was removed"))
     }
 
     fn locked(lock: &WriteLock) -> Self {
-        Self::Done(QueueOutcome::Unavailable(write_lock_message(lock)))
+        Self::refused(Refusal::unavailable(write_lock_message(lock)))
     }
 }
 
 impl From<DatabaseError> for QueueOutcome {
     fn from(error: DatabaseError) -> Self {
         tracing::warn!(error = &error as &dyn std::error::Error, "cannot open push");
-        Self::Unavailable(DATABASE_DOWN_MESSAGE.to_owned())
+        Self::Refused(Refusal::unavailable(DATABASE_DOWN_MESSAGE))
     }
 }
 
@@ -263,7 +264,7 @@ async fn read_inputs(
     let rules = if waiters.iter().all(|waiter| waiter.push.request.by_server) {
         RepositoryRules::default()
     } else {
-        let unavailable = |reason: &str| QueueStep::Done(QueueOutcome::Unavailable(reason.into()));
+        let unavailable = |reason: &str| QueueStep::refused(Refusal::unavailable(reason));
         coordinator.rules_at(&snapshot).await.map_err(unavailable)?
     };
     for Waiter { push, .. } in &mut *waiters {
@@ -297,9 +298,11 @@ async fn read_refs(
     let account = coordinator.memory.account(client);
     match snapshot.charged_refs(coordinator, client, &selection, Some(&account)).await {
         Ok(Some(current)) => Ok(current),
-        Ok(None) => Err(QueueStep::WaitFor("a replica with the authoritative refs".to_owned())),
+        Ok(None) => Err(QueueStep::WaitFor(Awaited::Other(
+            "a replica with the authoritative refs".to_owned(),
+        ))),
         Err(_) if waiters.len() > 1 => Err(QueueStep::RetryAlone),
-        Err(error) => Err(QueueStep::Done(QueueOutcome::Unavailable(error.to_string()))),
+        Err(error) => Err(QueueStep::refused(Refusal::overloaded(error.to_string()))),
     }
 }
 
@@ -311,11 +314,11 @@ async fn retain_authorized(waiters: Vec<Waiter>, repository: &Repository) -> Vec
         let step = match check.verify(repository.id, &repository.name).await {
             Ok(()) => return Some(waiter),
             Err(AccessError::Unavailable) => {
-                QueueStep::WaitFor("the authorization service".to_owned())
+                QueueStep::WaitFor(Awaited::Other("the authorization service".to_owned()))
             }
             Err(error @ AccessError::Revoked) => {
                 tracing::warn!(client = %waiter.push.staged.client(), "push access revoked");
-                QueueStep::Done(QueueOutcome::Forbidden(error.to_string()))
+                QueueStep::refused(error.into())
             }
         };
         waiter.reply(step);
@@ -335,7 +338,7 @@ async fn validate(
     let request = &push.request;
     let listing = &current.listing;
     if push.disconnected.is_cancelled() {
-        return Err(QueueStep::Done(QueueOutcome::ClientGone));
+        return Err(QueueStep::refused(Refusal::client_gone()));
     }
     if snapshot.writable.iter().any(|replica| !push.staged.targets.contains(&replica.id)) {
         return Err(QueueStep::NewReplicas(Arc::clone(snapshot)));
@@ -442,7 +445,9 @@ async fn open(
     members: &[Member],
 ) -> Result<OpenPush, QueueStep> {
     let new = checksum_after(&coordinator.checksum_key, &current.base, batch.updates())
-        .ok_or_else(|| QueueStep::WaitFor("checksums under the fleet's current key".to_owned()))?;
+        .ok_or_else(|| {
+            QueueStep::WaitFor(Awaited::Other("checksums under the fleet's current key".to_owned()))
+        })?;
     let entries: Vec<_> = members
         .iter()
         .map(|Member { waiter, validated }| PushEntry {
@@ -477,7 +482,7 @@ async fn open(
         OpenOutcome::Busy(ahead) => Err(QueueStep::Blocked(ahead)),
         OpenOutcome::NoQuorum(error) => {
             coordinator.metrics.quorum_missed();
-            Err(QueueStep::Done(QueueOutcome::Unavailable(format!("{error}: try again"))))
+            Err(QueueStep::refused(Refusal::unavailable(format!("{error}: try again"))))
         }
     }
 }

@@ -1,13 +1,16 @@
 //! Turns the end of a push into the client's report and the outcome in metrics and logs.
 
 use super::PushCoordinator;
+use super::access::AccessError;
 use super::batch::{QueueOutcome, RefResults};
 use super::commands::ReceivePackRequest;
 use super::commit::CommitOutcome;
 use super::report::{StatusReport, sanitize_reason};
+use crate::request_tally::Circumstances;
 use tokio::time::Instant;
 use trued_model::ByteSize;
 use trued_model::goal::GoalEvent;
+use trued_model::id::RepositoryId;
 use trued_model::push::RejectReason;
 use trued_model::wire::push::RefName;
 
@@ -23,28 +26,30 @@ pub(super) const OUTCOME_UNAVAILABLE: &str = "unavailable";
 /// Metric outcome for a push that a limit rejected, usually its client's share.
 pub(super) const OUTCOME_OVERLOADED: &str = "overloaded";
 /// Rejection reason for a push whose client disconnected.
-pub(super) const CLIENT_GONE_MESSAGE: &str = "the client disconnected";
+const CLIENT_GONE_MESSAGE: &str = "the client disconnected";
 /// Rejection reason for a push that may have committed.
 pub(super) const UNKNOWN_OUTCOME_MESSAGE: &str = "push outcome unknown";
 
 /// Why a push or one of its commands fails.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Refusal {
-    pub(super) kind: RefusalKind,
+pub struct Refusal {
+    pub kind: RefusalKind,
     /// Shown to the client.
-    pub(super) reason: String,
+    pub reason: String,
+    /// Set where it is known, so that a repository which keeps failing is noticed.
+    pub(super) repository: Option<RepositoryId>,
 }
 
 /// The classes of [`SubmitError`](super::SubmitError).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum RefusalKind {
+pub enum RefusalKind {
     Removed,
     Stale,
     NotFastForward,
     Forbidden,
     Invalid,
     Overloaded,
-    /// A recovery makes the repository read-only. Clients may retry, but nothing has failed.
+    /// Clients may retry, but nothing has failed: for example, a recovery holds all writes.
     Held,
     Unavailable,
     Unknown,
@@ -52,10 +57,14 @@ pub(super) enum RefusalKind {
 
 impl Refusal {
     pub(super) fn new(kind: RefusalKind, reason: impl Into<String>) -> Self {
-        Self { kind, reason: reason.into() }
+        Self { kind, reason: reason.into(), repository: None }
     }
 
-    pub(super) fn forbidden(reason: impl Into<String>) -> Self {
+    pub(super) fn of(self, repository: RepositoryId) -> Self {
+        Self { repository: Some(repository), ..self }
+    }
+
+    pub fn forbidden(reason: impl Into<String>) -> Self {
         Self::new(RefusalKind::Forbidden, reason)
     }
 
@@ -63,12 +72,20 @@ impl Refusal {
         Self::new(RefusalKind::Invalid, reason)
     }
 
-    pub(super) fn unavailable(reason: impl Into<String>) -> Self {
+    pub fn unavailable(reason: impl Into<String>) -> Self {
         Self::new(RefusalKind::Unavailable, reason)
     }
 
-    pub(super) fn overloaded(reason: impl Into<String>) -> Self {
+    pub fn overloaded(reason: impl Into<String>) -> Self {
         Self::new(RefusalKind::Overloaded, reason)
+    }
+
+    pub(super) fn client_gone() -> Self {
+        Self::invalid(CLIENT_GONE_MESSAGE)
+    }
+
+    pub(crate) fn held(reason: impl Into<String>) -> Self {
+        Self::new(RefusalKind::Held, reason)
     }
 
     pub(super) const fn outcome(&self) -> &'static str {
@@ -94,7 +111,8 @@ impl Refusal {
             reason = self.reason.as_str(),
             "push rejected"
         );
-        coordinator.metrics.completed(outcome, ByteSize::ZERO, started.elapsed());
+        let circumstances = Circumstances { repository: self.repository, cause: &self.reason };
+        coordinator.metrics.completed(outcome, circumstances, ByteSize::ZERO, started.elapsed());
     }
 }
 
@@ -102,6 +120,15 @@ impl Refusal {
 /// failures; see [`crate::request_tally`].
 pub(super) fn merits_warning(outcome: &str) -> bool {
     [OUTCOME_UNAVAILABLE, OUTCOME_UNKNOWN].contains(&outcome)
+}
+
+impl From<AccessError> for Refusal {
+    fn from(error: AccessError) -> Self {
+        match error {
+            AccessError::Revoked => Self::forbidden(error.to_string()),
+            AccessError::Unavailable => Self::unavailable(error.to_string()),
+        }
+    }
 }
 
 impl From<RejectReason> for Refusal {
@@ -162,17 +189,7 @@ impl FinishedPush {
                 let refused = first.map_or(OUTCOME_REJECTED, Refusal::outcome);
                 Self::with_refs(if any_accepted { OUTCOME_COMMITTED } else { refused }, refs)
             }
-            QueueOutcome::Forbidden(reason) => Self::refused(request, Refusal::forbidden(reason)),
-            QueueOutcome::Removed => {
-                let refusal = Refusal::new(RefusalKind::Removed, "the repository was removed");
-                Self::refused(request, refusal)
-            }
-            QueueOutcome::Unavailable(reason) => {
-                Self::refused(request, Refusal::unavailable(reason))
-            }
-            QueueOutcome::ClientGone => {
-                Self::refused(request, Refusal::invalid(CLIENT_GONE_MESSAGE))
-            }
+            QueueOutcome::Refused(refusal) => Self::refused(request, refusal),
         }
     }
 

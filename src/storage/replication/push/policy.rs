@@ -240,11 +240,9 @@ impl RequiredFastForward {
                 Refusal::new(RefusalKind::NotFastForward, "non-fast-forward")
             }
             (Some(Ancestry::Unknown), _) => {
-                Refusal::unavailable("cannot verify that the update is a fast-forward: try again")
+                Refusal::held("cannot verify that the update is a fast-forward: try again")
             }
-            (None, _) => {
-                Refusal::unavailable("the branch rules changed during the push: try again")
-            }
+            (None, _) => Refusal::held("the branch rules changed during the push: try again"),
         })
     }
 }

@@ -17,6 +17,7 @@ use super::{
     DATABASE_DOWN_MESSAGE, PushContext, PushCoordinator, PushError, PushResult, batch, policy,
 };
 use crate::fanout::{self, FanoutError, ReplicaSink, fan_out};
+use crate::request_tally::Circumstances;
 use bytes::Bytes;
 use futures::StreamExt as _;
 use std::io;
@@ -97,8 +98,8 @@ async fn receive(
         Ok(None) => return Err(PushError::NotFound),
         Err(error) => {
             tracing::warn!(error = &error as &dyn std::error::Error, "cannot route push");
-            return reject_unavailable(coordinator, &context.client, DATABASE_DOWN_MESSAGE, body)
-                .await;
+            let refusal = Refusal::unavailable(DATABASE_DOWN_MESSAGE);
+            return reject_unavailable(coordinator, &context.client, refusal, body).await;
         }
     };
 
@@ -131,7 +132,7 @@ fn reserve_parser(
     client: &Client,
 ) -> Result<Reservation, PushError> {
     coordinator.memory.reserve(client, PARSER_MEMORY).map_err(|error| {
-        coordinator.metrics.rejected_early(OUTCOME_OVERLOADED);
+        coordinator.metrics.rejected_early(OUTCOME_OVERLOADED, Circumstances::default());
         PushError::Overloaded(error.to_string())
     })
 }
@@ -147,7 +148,7 @@ impl PushResult {
 pub async fn reject_unavailable(
     coordinator: &PushCoordinator,
     client: &Client,
-    reason: &str,
+    refusal: Refusal,
     body: ByteStream,
 ) -> Result<PushResult, PushError> {
     let started = Instant::now();
@@ -156,7 +157,6 @@ pub async fn reject_unavailable(
     match commands::read_any_format(&mut reader, request_limits(coordinator), &mut memory).await {
         Ok(ParsedRequest::Probe) => Ok(PushResult::complete(FLUSH)),
         Ok(ParsedRequest::Push(request) | ParsedRequest::Rejected(request, _)) => {
-            let refusal = Refusal::unavailable(reason);
             let result =
                 drain_and_reject(coordinator, reader.rest(), &request, refusal, started).await;
             Ok(result.holding(memory))
@@ -181,7 +181,7 @@ async fn reject_unparsable(
     memory.shrink_to(PARSER_MEMORY);
     let lacks_memory = matches!(error, CommandsError::Memory(..));
     let outcome = if lacks_memory { OUTCOME_OVERLOADED } else { OUTCOME_REJECTED };
-    coordinator.metrics.rejected_early(outcome);
+    coordinator.metrics.rejected_early(outcome, Circumstances::default());
 
     let push_error = match error {
         // Git does not show the body of an HTTP error, so use a status report if possible.
@@ -233,14 +233,19 @@ async fn push(
     match start_push(coordinator, snapshot, request, pack, context, started).await {
         Ok(task) => Ok(PushResult { report: task.start(Arc::clone(memory)) }),
         Err(NotStarted::Refused(refusal)) => {
-            coordinator.metrics.tally.attribute(context.repository, refusal.outcome());
+            let refusal = refusal.of(context.repository);
             Ok(drain_and_reject(coordinator, rest, request, refusal, started).await)
         }
         Err(NotStarted::ByPolicy(rejected)) => {
             Ok(reject_by_policy(coordinator, rest, request, &rejected, started).await)
         }
         Err(NotStarted::Pack(failure)) => {
-            coordinator.metrics.completed(OUTCOME_REJECTED, ByteSize::ZERO, started.elapsed());
+            coordinator.metrics.completed(
+                OUTCOME_REJECTED,
+                Circumstances::default(),
+                ByteSize::ZERO,
+                started.elapsed(),
+            );
             let report = match failure {
                 PackFailure::Interrupted(cause) => return Err(PushError::from_body(&cause)),
                 PackFailure::Invalid(reason) => {
@@ -421,11 +426,15 @@ async fn begin_upload(
     }
 
     let busy = " (an agent is stopping, or the limit of open pushes is reached)";
-    let cause = if upload.found_busy { busy } else { "" };
+    let (kind, cause) = if count + upload.busy_count >= upload.needed {
+        (RefusalKind::Overloaded, busy)
+    } else {
+        (RefusalKind::Unavailable, "")
+    };
     upload.abort(coordinator);
     let reason =
         format!("{count} replicas can accept a push{cause}, too few for a write quorum: try again");
-    Err(Refusal::unavailable(reason))
+    Err(Refusal::new(kind, reason))
 }
 
 /// Fails if the repository cannot accept any push now.
@@ -444,7 +453,7 @@ pub(super) fn check_writable(
         return Err(Refusal::forbidden(mirrors::refusal_message(url)));
     }
     if let Some(refusal) = blockers.recovery_refusal {
-        return Err(Refusal::new(RefusalKind::Held, refusal));
+        return Err(Refusal::held(refusal));
     }
     if blockers.is_database_behind {
         return Err(Refusal::unavailable(DATABASE_BEHIND_MESSAGE));
@@ -470,7 +479,12 @@ async fn reject_by_policy(
     drain_up_to(rest, coordinator.settings.max_pack_size).await;
     let reason = rejected.values().next().map(|refusal| refusal.reason.as_str());
     tracing::info!(outcome = OUTCOME_REJECTED, reason, "push rejected");
-    coordinator.metrics.completed(OUTCOME_REJECTED, ByteSize::ZERO, started.elapsed());
+    coordinator.metrics.completed(
+        OUTCOME_REJECTED,
+        Circumstances::default(),
+        ByteSize::ZERO,
+        started.elapsed(),
+    );
     let refs = policy::reject_all(&request.commands, rejected);
     PushResult::complete(report_of(refs).encode(request.capabilities))
 }

@@ -2,19 +2,18 @@
 
 use super::access::AccessCheck;
 use super::commands::ReceivePackRequest;
-use super::outcome::{CLIENT_GONE_MESSAGE, FinishedPush, Refusal};
+use super::outcome::{FinishedPush, Refusal};
 use super::policy::hook_context::HookContext;
 use super::policy::{Findings, Rejections};
 use super::queue::QueuedPush;
 use super::report::{keepalive, side_band_message};
 use super::upload::{PackUpload, UploadError, discard_staged};
 use super::{PushCoordinator, waiting};
+use crate::request_tally::Circumstances;
 use bytes::Bytes;
 use futures::StreamExt as _;
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::sync::Arc;
-use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -25,8 +24,6 @@ use trued_model::id::RepositoryId;
 use trued_runtime::body::ByteStream;
 use trued_runtime::memory::Reservation;
 
-/// A push is stalled if staging takes this long, plus a second for each MiB of its pack.
-const STALLED_AFTER: Duration = Duration::from_secs(8);
 /// Keepalives and report packets that may wait for a slow client.
 const BUFFERED_PACKETS: usize = 4;
 
@@ -111,8 +108,9 @@ impl PushTask {
             duration_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX),
             "push finished"
         );
-        coordinator.metrics.completed(result.outcome, pack_size, started.elapsed());
-        coordinator.metrics.tally.attribute(repository, result.outcome);
+        let cause = result.refusal.as_ref().map_or("", |refusal| &refusal.reason);
+        let circumstances = Circumstances::new(repository, cause);
+        coordinator.metrics.completed(result.outcome, circumstances, pack_size, started.elapsed());
         result
     }
 
@@ -126,16 +124,11 @@ impl PushTask {
             mut hook_context,
             access_check,
             upload,
-            pack_size,
             started,
             ..
         } = self;
 
-        let staged = tokio::select! {
-            staged = upload.await_staged(&coordinator, started, &disconnected) => staged,
-            never = report_stall(&coordinator, repository, pack_size) => match never {},
-        };
-        let staged = match staged {
+        let staged = match upload.await_staged(&coordinator, started, &disconnected).await {
             Ok(staged) => staged,
             Err(error) => return failed_upload(&coordinator, &request, error),
         };
@@ -169,20 +162,6 @@ impl PushTask {
     }
 }
 
-/// Counts the repository as failing while a push is stalled. The push continues, because a hung
-/// git and a slow disk can look alike.
-async fn report_stall(
-    coordinator: &PushCoordinator,
-    repository: RepositoryId,
-    pack_size: ByteSize,
-) -> Infallible {
-    tokio::time::sleep(STALLED_AFTER + Duration::from_secs(pack_size.as_u64() >> 20)).await;
-    loop {
-        coordinator.metrics.tally.record_failure(repository);
-        tokio::time::sleep(Duration::from_secs(1)).await;
-    }
-}
-
 fn failed_upload(
     coordinator: &PushCoordinator,
     request: &ReceivePackRequest,
@@ -194,8 +173,8 @@ fn failed_upload(
             coordinator.metrics.quorum_missed();
             Refusal::unavailable(reason)
         }
-        UploadError::OverShare(reason) => Refusal::overloaded(reason),
-        UploadError::ClientGone => Refusal::invalid(CLIENT_GONE_MESSAGE),
+        UploadError::Overloaded(reason) => Refusal::overloaded(reason),
+        UploadError::ClientGone => Refusal::client_gone(),
     };
     FinishedPush::refused(request, refusal)
 }

@@ -308,7 +308,7 @@ on_each_engine! {
         let error = advertise(&fleet.coordinator, fleet.repository.id, &Client::default(), 0)
             .await
             .unwrap_err();
-        let PushError::Unavailable(reason) = &error else { panic!("{error:?}") };
+        let PushError::Overloaded(reason) = &error else { panic!("{error:?}") };
         assert!(reason.contains(" s for the previous push: try again"), "{reason}");
     }
 
@@ -499,7 +499,7 @@ on_each_engine! {
         let request_body =
             body(request(CAPABILITIES, &[create("refs/heads/x"), create("refs/heads/y")], b"PACK"));
         let text = read(
-            reject_unavailable(&fleet.coordinator, &Client::default(), "not now", request_body)
+            reject_unavailable(&fleet.coordinator, &Client::default(), crate::push::Refusal::unavailable("not now"), request_body)
                 .await,
         )
         .await;
@@ -508,7 +508,7 @@ on_each_engine! {
         let probe = reject_unavailable(
             &fleet.coordinator,
             &Client::default(),
-            "not now",
+            crate::push::Refusal::unavailable("not now"),
             body("0000".into()),
         )
         .await;

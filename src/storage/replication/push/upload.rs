@@ -86,8 +86,8 @@ pub(super) struct PackUpload {
     targets: Vec<FileserverId>,
     readable_count: usize,
     version: i64,
-    /// Whether a replica declined the push for lack of capacity.
-    pub(super) found_busy: bool,
+    /// Replicas that declined the push for lack of capacity.
+    pub(super) busy_count: usize,
 }
 
 /// The result of a successful upload.
@@ -118,8 +118,8 @@ pub(super) enum UploadError {
     Rejected(String),
     /// Too few replicas staged the objects. Contains a message for the client.
     NoQuorum(String),
-    /// The client has reached its share on a replica. Contains the agent's message.
-    OverShare(String),
+    /// A limit, such as the client's share on a replica, is reached. Contains a message.
+    Overloaded(String),
     ClientGone,
 }
 
@@ -135,8 +135,8 @@ pub(super) enum PackChecks {
 /// The replicas that have accepted the start of a push.
 struct OpenedIngests {
     ingests: Vec<OpenedIngest>,
-    /// Whether a replica declined for lack of capacity.
-    found_busy: bool,
+    /// Replicas that declined for lack of capacity.
+    busy_count: usize,
 }
 
 /// A replica that has accepted the start of a push.
@@ -195,7 +195,7 @@ impl PackUpload {
         let needed = quorum(snapshot.repository.voter_count) as usize;
         request.moves = moves;
         request.pack = whole_pack.clone().map(InlinePack);
-        let OpenedIngests { ingests, found_busy } =
+        let OpenedIngests { ingests, busy_count } =
             begin_ingests(coordinator, snapshot, &mut request, needed).await?;
         request.pack = None;
         if ingests.len() < needed {
@@ -245,7 +245,7 @@ impl PackUpload {
             targets,
             readable_count,
             version: snapshot.repository.version,
-            found_busy,
+            busy_count,
         };
         Ok((sinks, upload))
     }
@@ -598,9 +598,9 @@ async fn begin_ingests(
 
         let errors = std::mem::take(&mut *errors.lock());
         let Some(message) = errors.iter().find_map(CallError::over_share_message) else {
-            let found_busy = errors.iter().any(CallError::is_busy);
+            let busy_count = errors.iter().filter(|error| error.is_busy()).count();
             guard.participants.lock().clear();
-            return Ok(OpenedIngests { ingests, found_busy });
+            return Ok(OpenedIngests { ingests, busy_count });
         };
         drop(ingests);
         drop(guard);
@@ -756,7 +756,7 @@ fn find_quorum(
     needed: usize,
 ) -> Result<AgreeingReplicas, UploadError> {
     if let Some(message) = failed.iter().find_map(|(_, error)| error.over_share_message()) {
-        return Err(UploadError::OverShare(message.to_owned()));
+        return Err(UploadError::Overloaded(message.to_owned()));
     }
     let rejected =
         failed.iter().filter_map(|(_, error)| rejection_message(error)).collect::<Vec<_>>();
@@ -784,11 +784,12 @@ fn find_quorum(
         return Ok(AgreeingReplicas { ready, rejected_commands });
     }
 
+    let busy_count = failed.iter().filter(|(_, error)| error.is_busy()).count();
     match rejected.first() {
         Some(message) if rejected.len() >= needed || received == 0 => {
             Err(UploadError::Rejected((*message).to_owned()))
         }
-        _ if failed.iter().any(|(_, error)| error.is_busy()) => Err(UploadError::NoQuorum(
+        _ if busy_count > 0 && received + busy_count >= needed => Err(UploadError::Overloaded(
             "the fileservers are busy (agent.max_concurrent_uploads); try again later".to_owned(),
         )),
         _ => Err(UploadError::NoQuorum(format!(
@@ -964,10 +965,22 @@ mod tests {
     }
 
     #[test]
+    fn missing_quorum_is_overload_only_if_the_busy_replicas_would_complete_it() {
+        use RpcErrorCode::{Busy, Failed};
+        for (codes, is_overload) in [([Busy, Busy, Failed], true), ([Busy, Failed, Failed], false)]
+        {
+            let errors = codes.map(|code| RpcError::new(code, "no").into());
+            let failed: Vec<_> = (1..).map(FileserverId).zip(errors).collect();
+            let error = find_quorum(&participants(), Vec::new(), &failed, 2).unwrap_err();
+            assert_eq!(matches!(error, UploadError::Overloaded(_)), is_overload, "{codes:?}");
+        }
+    }
+
+    #[test]
     fn share_reached_on_one_replica_rejects_the_push() {
         let failed = [(FileserverId(3), RpcError::new(RpcErrorCode::OverShare, "share").into())];
         let result = find_quorum(&participants(), vec![ready(1, &[]), ready(2, &[])], &failed, 2);
-        assert_eq!(result.err(), Some(UploadError::OverShare("share".to_owned())));
+        assert_eq!(result.err(), Some(UploadError::Overloaded("share".to_owned())));
     }
 
     #[test]

@@ -9,7 +9,7 @@ use super::batch::{QueueOutcome, QueueStep};
 use super::commands::ReceivePackRequest;
 use super::commit::CommitOutcome;
 use super::deadline::QueueDeadline;
-use super::outcome::Refusal;
+use super::outcome::{Refusal, RefusalKind};
 use super::policy::hook_context::HookContext;
 use super::policy::pre_receive::HookResult;
 use super::queue::{self, QueuedPush, SymrefTargets};
@@ -27,10 +27,31 @@ use trued_model::wire::push::RefCommand;
 /// Pause before a push that could not be opened is queued again.
 const POLL_INTERVAL: Duration = Duration::from_millis(40);
 
+/// What a push or an advertisement waits for.
+#[derive(Debug, Clone)]
+pub(super) enum Awaited {
+    OtherPushes,
+    /// An open push whose router is alive.
+    PreviousPush,
+    /// Contains a noun phrase that completes the message "waited 30 s for …".
+    Other(String),
+}
+
+impl Awaited {
+    /// Ends the wait. Behind healthy pushes, it was too long because of load, and nothing failed.
+    pub(super) fn timed_out(&self, waited: Duration) -> Refusal {
+        let (kind, awaited) = match self {
+            Self::OtherPushes => (RefusalKind::Overloaded, "other pushes to this repository"),
+            Self::PreviousPush => (RefusalKind::Overloaded, "the previous push"),
+            Self::Other(awaited) => (RefusalKind::Unavailable, awaited.as_str()),
+        };
+        Refusal::new(kind, format!("waited {} s for {awaited}: try again", waited.as_secs()))
+    }
+}
+
 /// An open push that a push or an advertisement waits for.
 pub(super) struct PreviousPush {
-    /// A noun phrase that completes the message "waited 30 s for …".
-    pub(super) description: String,
+    pub(super) awaited: Awaited,
     /// The duration of its successful recovery, which does not count against the queue timeout.
     pub(super) recovery_time: Duration,
 }
@@ -44,20 +65,17 @@ pub(super) async fn commit(
     hook_context: Option<&HookContext>,
 ) -> QueueOutcome {
     let mut deadline = QueueDeadline::new(coordinator, id);
-    let mut waiting_for = "other pushes to this repository".to_owned();
+    let mut waiting_for = Awaited::OtherPushes;
     // A push outlasts one barrier even if the queue timeout is shorter.
     let mut barrier_allowance = barrier::LIFETIME;
     let names: Vec<_> = push.request.commands.iter().map(|command| command.name.clone()).collect();
 
     let outcome = loop {
         if push.disconnected.is_cancelled() {
-            break QueueOutcome::ClientGone;
+            break QueueOutcome::Refused(Refusal::client_gone());
         }
         if deadline.has_passed().await {
-            let waited = deadline.waited().as_secs();
-            break QueueOutcome::Unavailable(format!(
-                "waited {waited} s for {waiting_for}: try again"
-            ));
+            break QueueOutcome::Refused(waiting_for.timed_out(deadline.waited()));
         }
 
         let Some((returned, step)) = queue::submit(coordinator, id, push, &mut deadline).await
@@ -77,10 +95,10 @@ pub(super) async fn commit(
             }
             // The next two steps do not count against the queue timeout.
             QueueStep::SymrefTargets(targets) => {
-                if let Err(outcome) =
+                if let Err(refusal) =
                     check_symrefs(coordinator, &mut push, hook_context, targets).await
                 {
-                    break outcome;
+                    break QueueOutcome::Refused(refusal);
                 }
                 deadline.extend(started.elapsed());
                 continue;
@@ -91,7 +109,7 @@ pub(super) async fn commit(
                 continue;
             }
             QueueStep::Paused => {
-                "a repair of this repository".clone_into(&mut waiting_for);
+                waiting_for = Awaited::Other("a repair of this repository".to_owned());
                 deadline.extend(std::mem::take(&mut barrier_allowance));
             }
             QueueStep::WaitFor(awaited) => {
@@ -103,7 +121,7 @@ pub(super) async fn commit(
             }
             QueueStep::Blocked(ahead) => match wait_for_previous(coordinator, id, ahead).await {
                 Ok(previous) => {
-                    waiting_for = previous.description;
+                    waiting_for = previous.awaited;
                     deadline.extend(previous.recovery_time);
                 }
                 Err(error) => break QueueOutcome::from(error),
@@ -124,7 +142,7 @@ async fn check_symrefs(
     push: &mut QueuedPush,
     hook_context: Option<&HookContext>,
     targets: SymrefTargets,
-) -> Result<(), QueueOutcome> {
+) -> Result<(), Refusal> {
     if let Some(hook_context) = hook_context {
         let resolved = resolve_symrefs(&push.request, &targets);
         match hook_context.run_hook(&coordinator.agents, &resolved, &push.staged).await {
@@ -135,8 +153,8 @@ async fn check_symrefs(
                     }
                 }
             }
-            HookResult::Unavailable(reason) => return Err(QueueOutcome::Unavailable(reason)),
-            HookResult::Rejected(reason) => return Err(QueueOutcome::Forbidden(reason)),
+            HookResult::Unavailable(reason) => return Err(Refusal::unavailable(reason)),
+            HookResult::Rejected(reason) => return Err(Refusal::forbidden(reason)),
         }
     }
     push.hook_checked.get_or_insert_default().extend(targets);
@@ -174,12 +192,12 @@ async fn wait_for_previous(
     id: RepositoryId,
     ahead: BlockingPush,
 ) -> trued_db::Result<PreviousPush> {
+    let operator = |reason: &str| {
+        Awaited::Other(format!("an operator to resolve the previous push: {reason}"))
+    };
     if ahead.left_ms >= Millis::ZERO {
-        let description = match ahead.undecided {
-            Some(reason) => format!("an operator to resolve the previous push: {reason}"),
-            None => "the previous push".to_owned(),
-        };
-        return Ok(PreviousPush { description, recovery_time: Duration::ZERO });
+        let awaited = ahead.undecided.as_deref().map_or(Awaited::PreviousPush, operator);
+        return Ok(PreviousPush { awaited, recovery_time: Duration::ZERO });
     }
 
     let started = Instant::now();
@@ -191,16 +209,27 @@ async fn wait_for_previous(
     let is_recovered = matches!(outcome, RecoveryOutcome::Committed | RecoveryOutcome::Aborted);
     let recovery_time = if is_recovered { started.elapsed() } else { Duration::ZERO };
 
-    let description = match outcome {
+    let awaited = match outcome {
         RecoveryOutcome::Pending(reason) => {
-            format!("the previous push, whose router is gone ({reason})")
+            Awaited::Other(format!("the previous push, whose router is gone ({reason})"))
         }
-        RecoveryOutcome::NeedsOperator(reason) => {
-            format!("an operator to resolve the previous push: {reason}")
-        }
+        RecoveryOutcome::NeedsOperator(reason) => operator(&reason),
         RecoveryOutcome::NothingToDo | RecoveryOutcome::Committed | RecoveryOutcome::Aborted => {
-            "the previous push".to_owned()
+            Awaited::PreviousPush
         }
     };
-    Ok(PreviousPush { description, recovery_time })
+    Ok(PreviousPush { awaited, recovery_time })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn timeout_behind_healthy_pushes_is_no_failure() {
+        let outcome = |awaited: Awaited| awaited.timed_out(Duration::ZERO).outcome();
+        assert_eq!(outcome(Awaited::OtherPushes), "overloaded");
+        assert_eq!(outcome(Awaited::PreviousPush), "overloaded");
+        assert_eq!(outcome(Awaited::Other("a repair".to_owned())), "unavailable");
+    }
 }

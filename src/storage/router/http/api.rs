@@ -103,7 +103,7 @@ async fn serve(
     let credentials = parse_credentials(&parts.headers).map_err(|error| match error {
         AuthHeaderError::Malformed => {
             let access = if method == Method::GET { Access::Read } else { Access::Write };
-            frontend.rejections.count(access, "refused");
+            frontend.rejections.count(access, "refused", "");
             log_denial(address, &name, access, MALFORMED_CREDENTIALS);
             GitError::Unauthenticated
         }

@@ -243,7 +243,7 @@ impl From<GitError> for LfsError {
                 return Self::new(StatusCode::NOT_FOUND, "repository or object not found");
             }
             GitError::Forbidden(_) => StatusCode::FORBIDDEN,
-            GitError::Unavailable(_) => StatusCode::SERVICE_UNAVAILABLE,
+            GitError::Overloaded(_) | GitError::Unavailable(_) => StatusCode::SERVICE_UNAVAILABLE,
             GitError::Failed(_) => StatusCode::INTERNAL_SERVER_ERROR,
             _ => StatusCode::BAD_REQUEST,
         };

@@ -67,7 +67,7 @@ pub(super) fn error(error: &GitError, uri: &Uri) -> Response {
         GitError::Forbidden(message) => forbidden(message),
         GitError::Renamed(name) => renamed(uri, name),
         GitError::InvalidRequest(message) => bad_request(message),
-        GitError::Unavailable(message) => unavailable(message),
+        GitError::Overloaded(message) | GitError::Unavailable(message) => unavailable(message),
         GitError::Failed(message) => text(StatusCode::INTERNAL_SERVER_ERROR, message),
         GitError::Push(error) => push_error(error),
     }

@@ -72,10 +72,10 @@ impl Authorization {
             request;
         let access = call.access();
         let target = GitRequestTarget::new(name, call.endpoint())
-            .ok_or(Rejection::refused(GitError::NotFound))?;
+            .ok_or(Rejection::from(GitError::NotFound))?;
         // Git always tries without credentials first, so do not count that as a rejection.
         let challenge = match credentials {
-            Some(_) => Rejection::refused(GitError::Unauthenticated),
+            Some(_) => Rejection::from(GitError::Unauthenticated),
             None => Rejection::uncounted(GitError::Unauthenticated),
         };
 
@@ -83,7 +83,7 @@ impl Authorization {
         let token = match &call {
             GitCall::Lfs(LfsRequest { token: Some(token), .. }) => {
                 let verified = self.verify_lfs_token(token, access);
-                Some(verified.ok_or(Rejection::refused(GitError::Unauthenticated))?)
+                Some(verified.ok_or(Rejection::from(GitError::Unauthenticated))?)
             }
             _ => None,
         };
@@ -129,13 +129,13 @@ impl Authorization {
                 let context = RequestContext { target, client, claim, protocol, route_override };
                 Ok(AuthorizedRequest { context, route, call, shed: None })
             }
-            AuthDecision::Hidden => Err(Rejection::refused(GitError::NotFound)),
+            AuthDecision::Hidden => Err(Rejection::from(GitError::NotFound)),
             AuthDecision::Unauthenticated => Err(challenge),
             AuthDecision::ReadOnly if access == Access::Admin => {
                 let message = "you do not have admin access to this repository";
-                Err(Rejection::refused(GitError::Forbidden(message.to_owned())))
+                Err(Rejection::from(GitError::Forbidden(message.to_owned())))
             }
-            AuthDecision::ReadOnly => Err(Rejection::refused(GitError::Forbidden(
+            AuthDecision::ReadOnly => Err(Rejection::from(GitError::Forbidden(
                 "you have read access to this repository, but not push access".to_owned(),
             ))),
             // Do not drain the body of an unauthenticated request.

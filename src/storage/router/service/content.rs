@@ -184,7 +184,7 @@ impl ContentSession {
                 Ok(reply)
             }
             Err(error) => {
-                guard.record(error.outcome());
+                guard.record(error.outcome(), &error.to_string());
                 Err(error)
             }
         }
@@ -219,7 +219,7 @@ impl ContentSession {
 
     async fn resolve(&self) -> Result<Option<Arc<Route>>, ContentError> {
         let found = Box::pin(self.dispatcher.route_cache.resolve(&self.context.target)).await;
-        found.map_err(|_| ContentError::Unavailable(LOOKUP_FAILED_MESSAGE.to_owned()))
+        found.map_err(|_| ContentError::unavailable(LOOKUP_FAILED_MESSAGE))
     }
 }
 

@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 use tower::ServiceExt as _;
 use trued_runtime::body::ByteStream;
 
-use super::{GitCall, GitRequest, GitResponse, LfsCall, LfsRequest, Next, Rejection};
+use super::{GitCall, GitError, GitRequest, GitResponse, LfsCall, LfsRequest, Next, Rejection};
 
 /// Time allowed in addition to `router.deadline`, for authorization and name resolution.
 const MARGIN: Duration = Duration::from_mins(1);
@@ -34,6 +34,8 @@ impl Deadline {
         mut request: GitRequest,
         next: Next<GitRequest>,
     ) -> Result<GitResponse, Rejection> {
+        // It may consist of many reads from replicas, each of which counts its own failure.
+        let is_composite = matches!(request.call, GitCall::Content(_));
         let uploading = CancellationToken::new();
         request.call = match request.call {
             GitCall::Read { service, body, gzip } => {
@@ -62,7 +64,8 @@ impl Deadline {
             result = next.oneshot(request) => result,
             () = expired => {
                 tracing::warn!(timeout = ?self.timeout, "request timed out");
-                Err(Rejection::unavailable("the request timed out in the router; try again later"))
+                let error = if is_composite { GitError::Overloaded } else { GitError::Unavailable };
+                Err(error("the request timed out in the router; try again later".to_owned()).into())
             }
         }
     }

@@ -2,14 +2,16 @@
 
 use std::sync::Arc;
 
+use trued_model::request_counts::RequestKind;
 use trued_replication::creation::RepositoryCreator;
-use trued_replication::push::PushCoordinator;
+use trued_replication::push::{PushCoordinator, Refusal};
 use trued_replication::reads::ReadRouter;
 
 use super::authorization::AuthorizedRequest;
 use super::content::RefLocks;
 use super::{ContentSession, GitCall, GitError, GitResponse, Rejection};
 use crate::RouterSettings;
+use crate::authorize::Access;
 use crate::lfs::LfsContext;
 use crate::metrics::RouterMetrics;
 use crate::recent_reads::RecentReads;
@@ -41,19 +43,18 @@ impl Dispatcher {
         if let Some(limit) = shed
             && let GitCall::Push(body) = call
         {
-            return self.reject_push(&context, &limit.to_string(), body).await;
+            return self.reject_push(&context, Refusal::overloaded(limit.to_string()), body).await;
         }
         match (route, call) {
             (Ok(route), GitCall::Lfs(request)) => {
-                let served = Box::pin(self.serve_lfs(&context, route, request)).await;
-                served.map_err(Rejection::uncounted)
+                let is_read = request.call.access() == Access::Read;
+                let response = Box::pin(self.serve_lfs(&context, route, request)).await?;
+                let kind = if is_read { RequestKind::Read } else { RequestKind::Push };
+                self.metrics.tally.count_uncharted(kind);
+                Ok(response)
             }
             (Ok(route), GitCall::Content(call)) => {
-                let served = (call.run)(ContentSession::new(self, context, route)).await;
-                served.map_err(|error| match error {
-                    GitError::NotFound => Rejection::refused(error),
-                    _ => Rejection::uncounted(error),
-                })
+                Ok((call.run)(ContentSession::new(self, context, route)).await?)
             }
             // The client is authorized for the current name, so it can be disclosed. Git follows
             // redirects only on its first request; later requests to a former name are served.
@@ -78,9 +79,9 @@ impl Dispatcher {
             (Ok(None), GitCall::Push(body)) if self.settings.auto_create => {
                 Box::pin(self.first_push(&context, body)).await
             }
-            (Ok(None), _) => Err(Rejection::refused(GitError::NotFound)),
+            (Ok(None), _) => Err(Rejection::from(GitError::NotFound)),
             (Err(DatabaseDown), GitCall::Push(body)) => {
-                self.reject_push(&context, LOOKUP_FAILED_MESSAGE, body).await
+                self.reject_push(&context, Refusal::unavailable(LOOKUP_FAILED_MESSAGE), body).await
             }
             (Err(DatabaseDown), _) => Err(Rejection::unavailable(LOOKUP_FAILED_MESSAGE)),
         }

@@ -3,6 +3,7 @@
 mod objects;
 
 use axum::http::StatusCode;
+use futures::{StreamExt as _, TryStreamExt as _};
 use objects::{Availability, RepositoryObjects};
 use percent_encoding::utf8_percent_encode;
 use serde_json::{Value, json};
@@ -16,9 +17,11 @@ use trued_db::storage::mirrors;
 use trued_model::Timestamp;
 use trued_model::client::Client;
 use trued_model::id::RepositoryId;
+use trued_model::request_counts::RequestKind;
 use trued_object_store::StoreError;
 use trued_object_store::lfs::LfsObject;
-use trued_replication::push::{AccessCheck as _, CreationFailure};
+use trued_replication::push::AccessCheck as _;
+use trued_replication::request_tally::Circumstances;
 use trued_runtime::body::ByteStream;
 use trued_runtime::memory::hold;
 use trued_runtime::telemetry::LogLimit;
@@ -155,7 +158,12 @@ impl Dispatcher {
         let needed = lfs.store.url().download_memory(object.size);
         let buffers = self.settings.memory.reserve(client, needed)?;
         let stored = RepositoryObjects::new(&self.creator.database, &lfs.store, route.id);
-        Ok(hold(stored.download(object, offset).await?, buffers))
+        let tally = self.metrics.tally.clone();
+        let id = route.id;
+        let body = stored.download(object, offset).await?.inspect_err(move |error| {
+            tally.count(RequestKind::Read, "broken", Circumstances::new(id, &error.to_string()));
+        });
+        Ok(hold(body.boxed(), buffers))
     }
 
     /// Returns the repository, if it accepts the operation. An upload may create it, because
@@ -179,12 +187,7 @@ impl Dispatcher {
                 }
                 Ok(route)
             }
-            (None, Access::Write) if self.settings.auto_create => {
-                self.create(context).await.map_err(|failure| match failure {
-                    CreationFailure::Rejected(reason) => GitError::Forbidden(reason),
-                    CreationFailure::Unavailable(reason) => GitError::Unavailable(reason),
-                })
-            }
+            (None, Access::Write) if self.settings.auto_create => Ok(self.create(context).await?),
             (None, _) => Err(GitError::NotFound),
         }
     }

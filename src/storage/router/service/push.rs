@@ -6,8 +6,8 @@ use trued_db::serving::routing::Route;
 use trued_model::id::RepositoryId;
 use trued_replication::creation::RepositoryCreator;
 use trued_replication::push::{
-    AccessCheck as _, AccessError, CreationFailure, PushContext, advertise, advertise_empty,
-    receive_first_push, receive_pack, reject_unavailable,
+    AccessCheck as _, PushContext, Refusal, advertise, advertise_empty, receive_first_push,
+    receive_pack, reject_unavailable,
 };
 use trued_runtime::body::ByteStream;
 
@@ -40,7 +40,7 @@ impl Dispatcher {
         body: ByteStream,
     ) -> Result<GitResponse, Rejection> {
         if self.route_cache.is_database_down() {
-            return self.reject_push(&context, READ_ONLY_MESSAGE, body).await;
+            return self.reject_push(&context, Refusal::unavailable(READ_ONLY_MESSAGE), body).await;
         }
         let context =
             PushContext { repository, client: context.client, access_check: Some(context.claim) };
@@ -52,11 +52,11 @@ impl Dispatcher {
     pub(super) async fn reject_push(
         &self,
         context: &RequestContext,
-        reason: &str,
+        refusal: Refusal,
         body: ByteStream,
     ) -> Result<GitResponse, Rejection> {
         let result =
-            reject_unavailable(&self.push_coordinator, &context.client, reason, body).await?;
+            reject_unavailable(&self.push_coordinator, &context.client, refusal, body).await?;
         Ok(GitResponse::streaming(result.report))
     }
 
@@ -75,29 +75,25 @@ impl Dispatcher {
     }
 
     /// Creates the requested repository and returns its route.
-    pub(super) async fn create(
-        &self,
-        context: &RequestContext,
-    ) -> Result<Arc<Route>, CreationFailure> {
+    pub(super) async fn create(&self, context: &RequestContext) -> Result<Arc<Route>, Refusal> {
         let name = context.target.bare_name();
         // The client may have taken long to send the start of its pack.
         let target = AuthTarget { name, id: None };
-        let access = context.claim.recheck(target).await;
-        access.map_err(|error| match error {
-            AccessError::Revoked => CreationFailure::Rejected(error.to_string()),
-            AccessError::Unavailable => CreationFailure::Unavailable(error.to_string()),
-        })?;
+        context.claim.recheck(target).await?;
         if context.claim.ref_limit().is_some() && !context.claim.allows(Access::Admin, target).await
         {
             let reason = "repository not found: a token that is limited to some refs needs admin \
                           access to create one";
-            return Err(CreationFailure::Rejected(reason.to_owned()));
+            return Err(Refusal::forbidden(reason));
         }
 
         self.creator.create(name, &context.client.user).await?;
-        self.route_cache.resolve(&context.target).await.ok().flatten().ok_or_else(|| {
-            CreationFailure::Unavailable("cannot look up the repository: try again".to_owned())
-        })
+        self.route_cache
+            .resolve(&context.target)
+            .await
+            .ok()
+            .flatten()
+            .ok_or_else(|| Refusal::unavailable("cannot look up the repository: try again"))
     }
 }
 

@@ -14,6 +14,7 @@ use trued_model::id::RepositoryId;
 use trued_model::wire::read::{FailureKind, ReadService};
 use trued_replication::reads::{ReadError, Remainder, ResponseStream, StartedRead};
 use trued_replication::replay::{MAX_REPLAY_BYTES, ReplayableBody};
+use trued_replication::request_tally::Circumstances;
 use trued_rpc::GitReadOptions;
 use trued_runtime::body::{BodyDeadline, ByteStream};
 
@@ -21,7 +22,8 @@ use super::authorization::RequestContext;
 use super::{Dispatcher, GitError, GitResponse, Rejection};
 use crate::metrics::RouterMetrics;
 
-/// A client that leaves after waiting this long for its first byte has been failed.
+/// A client that leaves after waiting this long for an advertisement has been failed. Any other
+/// read may be slow because of what the client has asked for.
 const CLIENT_PATIENCE: Duration = Duration::from_secs(8);
 
 impl Dispatcher {
@@ -47,12 +49,12 @@ impl Dispatcher {
         let buffered =
             ReplayableBody::buffer(body, memory, MAX_REPLAY_BYTES, BodyDeadline::default()).await;
         let replay = buffered.map_err(|reason| {
-            self.metrics.count_read("abandoned");
+            self.metrics.count_read("abandoned", Circumstances::default());
             Rejection::uncounted(GitError::InvalidRequest(reason.to_string()))
         })?;
 
         if replay.is_probe() {
-            self.metrics.count_read("served");
+            self.metrics.count_read("served", Circumstances::default());
             return Ok(GitResponse::buffered(Bytes::new()));
         }
         let options = GitReadOptions { gzip, ..self.read_options(context, service) };
@@ -82,6 +84,7 @@ impl Dispatcher {
         self.recent_reads.add(route.id);
         let mut guard = ReadGuard::new(Arc::clone(&self.metrics), route.id);
         let is_advertisement = replay.is_none();
+        guard.is_advertisement = is_advertisement;
         let begin = async {
             let route_override = context.route_override.as_deref();
             let read_context = self.reads.context(&route, &context.client, route_override).await?;
@@ -99,22 +102,21 @@ impl Dispatcher {
             }
             // Git shows the body of an HTTP error only for the advertisement.
             Err(error) if error.concerns_replicas() && !is_advertisement => {
-                guard.record("unavailable");
+                guard.record("unavailable", &error.to_string());
                 let mut packet = BytesMut::new();
                 pktline::encode(&mut packet, format!("ERR {error}").as_bytes());
                 Ok(GitResponse { failed: true, ..GitResponse::buffered(packet.freeze()) })
             }
-            Err(ReadError::InvalidRequest(reason)) => {
-                guard.record("refused");
-                Err(Rejection::uncounted(GitError::InvalidRequest(reason)))
-            }
-            Err(ReadError::OverShare(reason)) => {
-                guard.record("overloaded");
-                Err(Rejection::uncounted(GitError::Unavailable(reason)))
-            }
             Err(error) => {
-                guard.record("unavailable");
-                Err(Rejection::uncounted(GitError::Unavailable(error.to_string())))
+                let error = match error {
+                    ReadError::InvalidRequest(reason) => GitError::InvalidRequest(reason),
+                    ReadError::OverShare(_) | ReadError::Busy => {
+                        GitError::Overloaded(error.to_string())
+                    }
+                    _ => GitError::Unavailable(error.to_string()),
+                };
+                guard.record(error.outcome(), &error.to_string());
+                Err(Rejection::uncounted(error))
             }
         }
     }
@@ -128,6 +130,7 @@ pub(super) struct ReadGuard {
     repository: RepositoryId,
     /// The time of the request, until its response starts.
     waiting_since: Option<Instant>,
+    is_advertisement: bool,
     ended: bool,
 }
 
@@ -135,7 +138,14 @@ impl ReadGuard {
     pub(super) fn new(metrics: Arc<RouterMetrics>, repository: RepositoryId) -> Self {
         metrics.adjust_running_reads(1);
         let waiting_since = Some(Instant::now());
-        Self { metrics, default_outcome: "abandoned", repository, waiting_since, ended: false }
+        Self {
+            metrics,
+            default_outcome: "abandoned",
+            repository,
+            waiting_since,
+            is_advertisement: false,
+            ended: false,
+        }
     }
 
     pub(super) fn record_first_byte(&mut self) {
@@ -147,14 +157,18 @@ impl ReadGuard {
     /// Records an error of [`ResponseStream::next_block`].
     pub(super) fn record_error(&mut self, error: &io::Error) {
         tracing::warn!(%error, "read failed after the response started");
-        self.record(if error.kind() == io::ErrorKind::InvalidInput { "refused" } else { "broken" });
+        let outcome = match error.kind() {
+            io::ErrorKind::InvalidInput => "refused",
+            io::ErrorKind::ResourceBusy => "overloaded",
+            _ => "broken",
+        };
+        self.record(outcome, &error.to_string());
     }
 
-    pub(super) fn record(&mut self, outcome: &'static str) {
+    pub(super) fn record(&mut self, outcome: &'static str, cause: &str) {
         if !self.ended {
             self.ended = true;
-            self.metrics.count_read(outcome);
-            self.metrics.tally.attribute(self.repository, outcome);
+            self.metrics.count_read(outcome, Circumstances::new(self.repository, cause));
         }
     }
 }
@@ -162,11 +176,10 @@ impl ReadGuard {
 impl Drop for ReadGuard {
     fn drop(&mut self) {
         let gave_up = self.waiting_since.is_some_and(|since| since.elapsed() >= CLIENT_PATIENCE);
-        // A client can cause this, so it stays out of the metrics that page.
-        if gave_up && !self.ended {
-            self.metrics.tally.record_failure(self.repository);
+        if gave_up && self.is_advertisement {
+            self.record("unavailable", "no replica answered before the client gave up");
         }
-        self.record(self.default_outcome);
+        self.record(self.default_outcome, "");
         self.metrics.adjust_running_reads(-1);
     }
 }
@@ -175,13 +188,16 @@ impl Drop for ReadGuard {
 fn response(started: StartedRead, mut guard: ReadGuard) -> GitResponse {
     let StartedRead { head, rest, .. } = started;
     let failed = matches!(rest, Remainder::Failed(_));
-    let outcome = match rest {
-        Remainder::Complete => "served",
-        Remainder::Failed(failure) => match failure.kind {
-            FailureKind::Transfer | FailureKind::Interrupted | FailureKind::Hung => "broken",
-            FailureKind::Overloaded => "overloaded",
-            _ => "refused",
-        },
+    let (outcome, cause) = match rest {
+        Remainder::Complete => ("served", String::new()),
+        Remainder::Failed(failure) => {
+            let outcome = match failure.kind {
+                FailureKind::Transfer | FailureKind::Interrupted | FailureKind::Hung => "broken",
+                FailureKind::Overloaded => "overloaded",
+                _ => "refused",
+            };
+            (outcome, failure.reason)
+        }
         Remainder::Streaming(rest) => {
             let streaming = StreamingBody { head: head.into_iter(), rest: Some(rest), guard };
             let body = stream::unfold(streaming, StreamingBody::next).fuse();
@@ -191,7 +207,7 @@ fn response(started: StartedRead, mut guard: ReadGuard) -> GitResponse {
 
     let buffered: Vec<u8> = head.concat();
     guard.metrics.count_bytes_sent(buffered.len());
-    guard.record(outcome);
+    guard.record(outcome, &cause);
     GitResponse { failed, ..GitResponse::buffered(buffered.into()) }
 }
 
@@ -216,12 +232,12 @@ impl StreamingBody {
                 Some((Ok(block), self))
             }
             Ok(None) => {
-                self.guard.record("served");
+                self.guard.record("served", "");
                 None
             }
             // The response ends with the reason. Aborting would add a misleading network error.
             Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {
-                self.guard.record("overloaded");
+                self.guard.record("overloaded", "");
                 None
             }
             Err(error) => {

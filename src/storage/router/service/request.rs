@@ -6,7 +6,7 @@ use axum::http::response::Parts;
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 use trued_model::wire::read::ReadService;
-use trued_replication::push::PushError;
+use trued_replication::push::{PushError, Refusal, RefusalKind};
 use trued_runtime::body::ByteStream;
 use trued_runtime::memory::{Account, MemoryError};
 
@@ -139,7 +139,10 @@ pub enum GitError {
     Renamed(String),
     #[error("{0}")]
     InvalidRequest(String),
-    /// The request may succeed later.
+    /// A limit is reached or a hold applies, and nothing has failed. The request may succeed later.
+    #[error("{0}")]
+    Overloaded(String),
+    /// Something has failed. The request may succeed later.
     #[error("{0}")]
     Unavailable(String),
     /// An internal error that waiting does not resolve.
@@ -150,8 +153,40 @@ pub enum GitError {
     Push(#[from] PushError),
 }
 
+impl GitError {
+    /// Returns the `outcome` label of a request that ends with this error.
+    pub(super) const fn outcome(&self) -> &'static str {
+        match self {
+            Self::Overloaded(_) | Self::Push(PushError::Overloaded(_)) => "overloaded",
+            Self::Unavailable(_) | Self::Failed(_) | Self::Push(PushError::Unavailable(_)) => {
+                "unavailable"
+            }
+            Self::Unauthenticated
+            | Self::NotFound
+            | Self::Forbidden(_)
+            | Self::Renamed(_)
+            | Self::InvalidRequest(_)
+            | Self::Push(_) => "refused",
+        }
+    }
+}
+
+impl From<Refusal> for GitError {
+    fn from(Refusal { kind, reason, .. }: Refusal) -> Self {
+        match kind {
+            RefusalKind::Removed => Self::NotFound,
+            RefusalKind::Stale | RefusalKind::NotFastForward | RefusalKind::Invalid => {
+                Self::InvalidRequest(reason)
+            }
+            RefusalKind::Forbidden => Self::Forbidden(reason),
+            RefusalKind::Overloaded | RefusalKind::Held => Self::Overloaded(reason),
+            RefusalKind::Unavailable | RefusalKind::Unknown => Self::Unavailable(reason),
+        }
+    }
+}
+
 impl From<MemoryError> for GitError {
     fn from(error: MemoryError) -> Self {
-        Self::Unavailable(error.to_string())
+        Self::Overloaded(error.to_string())
     }
 }

@@ -9,6 +9,7 @@ use tower::ServiceExt as _;
 use tracing::Instrument as _;
 use trued_replication::metrics::PushMetrics;
 use trued_replication::push::PushError;
+use trued_replication::request_tally::Circumstances;
 use trued_runtime::fair_share::LimitReached;
 use trued_runtime::memory::MemoryError;
 use trued_runtime::telemetry::LogLimit;
@@ -24,33 +25,35 @@ const MAX_LOGGED_NAME_CHARS: usize = 255;
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Rejection {
     error: GitError,
-    /// The metric's `outcome` label, or `None` if the error is counted elsewhere or not at all.
-    outcome: Option<&'static str>,
+    /// False if the error is counted elsewhere, or is a step of the protocol.
+    is_counted: bool,
 }
 
 impl Rejection {
-    pub(super) const fn refused(error: GitError) -> Self {
-        Self { error, outcome: Some("refused") }
-    }
-
     pub(super) fn unavailable(message: &str) -> Self {
-        Self { error: GitError::Unavailable(message.to_owned()), outcome: Some("unavailable") }
+        GitError::Unavailable(message.to_owned()).into()
     }
 
     pub(super) const fn uncounted(error: GitError) -> Self {
-        Self { error, outcome: None }
+        Self { error, is_counted: false }
+    }
+}
+
+impl From<GitError> for Rejection {
+    fn from(error: GitError) -> Self {
+        Self { error, is_counted: true }
     }
 }
 
 impl From<LimitReached> for Rejection {
     fn from(reached: LimitReached) -> Self {
-        Self { error: GitError::Unavailable(reached.to_string()), outcome: Some("overloaded") }
+        GitError::Overloaded(reached.to_string()).into()
     }
 }
 
 impl From<MemoryError> for Rejection {
     fn from(error: MemoryError) -> Self {
-        Self { error: error.into(), outcome: Some("overloaded") }
+        GitError::from(error).into()
     }
 }
 
@@ -63,17 +66,18 @@ impl From<PushError> for Rejection {
 
 /// Counts rejected requests. Pushes are counted separately, so that read traffic does not hide a
 /// push outage.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct RejectionCounter {
     pub(crate) reads: Arc<RouterMetrics>,
     pub(crate) pushes: PushMetrics,
 }
 
 impl RejectionCounter {
-    pub(crate) fn count(&self, access: Access, outcome: &'static str) {
+    pub(crate) fn count(&self, access: Access, outcome: &'static str, cause: &str) {
+        let circumstances = Circumstances::because(cause);
         match access {
-            Access::Read => self.reads.count_read(outcome),
-            Access::Write | Access::Admin => self.pushes.rejected_early(outcome),
+            Access::Read => self.reads.count_read(outcome, circumstances),
+            Access::Write | Access::Admin => self.pushes.rejected_early(outcome, circumstances),
         }
     }
 }
@@ -96,7 +100,7 @@ pub(super) async fn observe(
         client.address = %request.address
     );
     let result = next.oneshot(request).instrument(span.clone()).await;
-    result.map_err(|Rejection { error, outcome }| {
+    result.map_err(|Rejection { error, is_counted }| {
         match error {
             GitError::Unauthenticated if !has_credentials => log_challenge(address, &name, access),
             GitError::Unauthenticated => {
@@ -107,8 +111,8 @@ pub(super) async fn observe(
             }
             _ => tracing::debug!(parent: &span, %error, "request rejected"),
         }
-        if let Some(outcome) = outcome {
-            rejections.count(access, outcome);
+        if is_counted {
+            rejections.count(access, error.outcome(), &error.to_string());
         }
         error
     })

@@ -6,7 +6,7 @@
 
 use super::channel::{self, Login};
 use super::connection::Connection;
-use crate::authorize::{ClientCredentials, SshAuthError};
+use crate::authorize::{Access, ClientCredentials, SshAuthError};
 use russh::keys::{Algorithm, Certificate, HashAlg, PublicKey};
 use russh::server::{
     Auth, ChannelOpenHandle, Handler, Msg, PublicKeyOffer, Response, Session, VerifiedPublicKey,
@@ -34,6 +34,8 @@ pub(super) struct ClientHandler {
     login: Login,
     /// Distinguishes a failed login from a port scan or a load balancer's health check.
     has_tried_login: bool,
+    /// Whether a key could not be checked, which is the router's failure.
+    was_unverifiable: bool,
     channels: HashMap<ChannelId, OpenChannel>,
     /// Covers an [`UPLOAD_WINDOW`] for every channel, because russh has one window size for all.
     /// `None` while the connection has the initial window.
@@ -51,6 +53,7 @@ impl ClientHandler {
             connection,
             login: Login::default(),
             has_tried_login: false,
+            was_unverifiable: false,
             channels: HashMap::new(),
             upload_windows: None,
         }
@@ -90,6 +93,7 @@ impl ClientHandler {
         if let Some(suppressed) = REJECTIONS.allow(client) {
             tracing::info!(%client, %fingerprint, %error, suppressed, "SSH key rejected");
         }
+        self.was_unverifiable |= matches!(error, SshAuthError::Unavailable);
         if self.login.rejections.len() < MAX_REJECTION_BYTES {
             // Writing to a `String` cannot fail. An unknown key's error includes the fingerprint.
             let _ = match error {
@@ -105,6 +109,10 @@ impl Drop for ClientHandler {
     fn drop(&mut self) {
         static FAILURES: LogLimit = LogLimit::new();
         let client = self.connection.address;
+        if self.was_unverifiable && self.login.credentials.is_none() {
+            let cause = SshAuthError::Unavailable.to_string();
+            self.connection.server.rejections.count(Access::Read, "unavailable", &cause);
+        }
         if self.has_tried_login
             && !self.connection.authenticated.is_cancelled()
             && let Some(suppressed) = FAILURES.allow(client)

@@ -97,6 +97,7 @@ impl Fixture {
             service,
             authorizer: Arc::new(authorizer),
             metrics: SshMetrics::default(),
+            rejections: Arc::default(),
         };
         let key_source = Some(scratch.database().clone());
         let ssh = SshListener { listener, host_keys: HostKeys::from_seed(&[0; 32]), key_source };

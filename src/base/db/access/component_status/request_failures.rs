@@ -20,14 +20,14 @@ pub async fn record(db: &Database, name: &str, failure: &str) -> Result<()> {
     Ok(())
 }
 
-/// Returns up to 1,000 different failures that routers reported after `since`.
+/// Returns up to 1,000 failures that routers reported after `since`, each as `ROUTER: FAILURE`.
 pub async fn since(db: &Database, since: Timestamp) -> Result<Vec<String>> {
     db.read(
         r"/* request_failures::since */
-          SELECT DISTINCT failure
+          SELECT name || ': ' || failure
             FROM components
            WHERE failing_at > $1 AND revoked_at IS NULL
-           ORDER BY failure
+           ORDER BY name
            LIMIT 1000",
     )
     .bind(since)

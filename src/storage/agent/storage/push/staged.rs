@@ -171,8 +171,13 @@ impl StagedObjects {
         }
 
         work.report_bytes("indexing", self.bytes, ByteSize::ZERO);
-        let output =
-            git.finish(GIT_TIMEOUT, &work.cancel).await.map_err(|error| process_error(&error))?;
+        let hung = git.hung();
+        let output = tokio::select! {
+            biased;
+            output = git.finish(GIT_TIMEOUT, &work.cancel) => output,
+            () = hung => return Err(RpcError::new(RpcErrorCode::Failed, "git hung")),
+        };
+        let output = output.map_err(|error| process_error(&error))?;
         self.check_memory(store, &output)?;
         if output.ok() {
             Ok(i64::from(header.objects))

@@ -91,8 +91,7 @@ impl Producer {
         }
         loop {
             let block = self.keep_alive(data.try_next(), OUTPUT_TIMEOUT, meter).await;
-            let timed_out = || QueryError::Failed(interrupted("timed out waiting for git"));
-            match block.ok_or_else(timed_out)?? {
+            match block.ok_or_else(|| QueryError::Failed(self.timed_out()))?? {
                 Some(block) if is_small => head.extend_from_slice(&block),
                 Some(block) => {
                     // Steady output causes no keepalive, and quotas must still see its cost.

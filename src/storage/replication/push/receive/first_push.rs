@@ -9,6 +9,7 @@ use crate::push::snapshot::PushSnapshot;
 use crate::push::{
     AccessCheck, DATABASE_DOWN_MESSAGE, PushContext, PushCoordinator, PushError, PushResult,
 };
+use crate::request_tally::Circumstances;
 use futures::{StreamExt as _, stream};
 use std::io;
 use std::sync::Arc;
@@ -23,15 +24,6 @@ use trued_model::id::RepositoryId;
 use trued_model::refname::is_valid_ref;
 use trued_runtime::body::ByteStream;
 
-/// Why a first push did not create its repository, with the message for the client.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum CreationFailure {
-    /// The request is invalid or not permitted.
-    Rejected(String),
-    /// Creation failed temporarily through no fault of the client.
-    Unavailable(String),
-}
-
 /// Serves `git-receive-pack` for a missing repository. Awaits `create`, which must create a SHA-1
 /// repository, only for a real push.
 pub async fn receive_first_push(
@@ -39,7 +31,7 @@ pub async fn receive_first_push(
     client: &Client,
     access_check: Arc<dyn AccessCheck>,
     body: ByteStream,
-    create: impl Future<Output = Result<RepositoryId, CreationFailure>>,
+    create: impl Future<Output = Result<RepositoryId, Refusal>>,
 ) -> Result<PushResult, PushError> {
     let started = Instant::now();
     let mut memory = reserve_parser(coordinator, client)?;
@@ -70,10 +62,10 @@ pub async fn receive_first_push(
     let memory = Arc::new(memory);
     let mut rest = reader.rest();
     let created = if let Some(reason) = rejection {
-        Err(CreationFailure::Rejected(reason))
+        Err(Refusal::forbidden(reason))
     } else {
         let (start, whole) = peek(rest, PackHeader::LEN).await.map_err(|cause| {
-            coordinator.metrics.rejected_early(OUTCOME_REJECTED);
+            coordinator.metrics.rejected_early(OUTCOME_REJECTED, Circumstances::default());
             PushError::from_body(&cause)
         })?;
         rest = whole;
@@ -81,7 +73,7 @@ pub async fn receive_first_push(
             create.await
         } else {
             let reason = "repository not found: a first push must send a pack with objects";
-            Err(CreationFailure::Rejected(reason.to_owned()))
+            Err(Refusal::forbidden(reason))
         }
     };
     let snapshot = match read_created(coordinator, created).await {
@@ -105,13 +97,9 @@ pub async fn receive_first_push(
 /// Reads the repository that a first push has created, or that was created concurrently.
 async fn read_created(
     coordinator: &PushCoordinator,
-    created: Result<RepositoryId, CreationFailure>,
+    created: Result<RepositoryId, Refusal>,
 ) -> Result<PushSnapshot, Refusal> {
-    let id = created.map_err(|failure| match failure {
-        CreationFailure::Rejected(reason) => Refusal::forbidden(reason),
-        CreationFailure::Unavailable(reason) => Refusal::unavailable(reason),
-    })?;
-    match PushSnapshot::read(coordinator, id).await {
+    match PushSnapshot::read(coordinator, created?).await {
         Ok(Some(snapshot)) if snapshot.repository.object_format == ObjectFormat::Sha1 => {
             Ok(snapshot)
         }

@@ -62,7 +62,7 @@ pub enum SubmitError {
 }
 
 impl From<Refusal> for SubmitError {
-    fn from(Refusal { kind, reason }: Refusal) -> Self {
+    fn from(Refusal { kind, reason, .. }: Refusal) -> Self {
         match kind {
             RefusalKind::Removed => Self::NotFound,
             RefusalKind::Stale => Self::Stale,
@@ -107,8 +107,8 @@ async fn push(
 ) -> Result<(), SubmitError> {
     let started = Instant::now();
     let refuse = |refusal: Refusal| {
+        let refusal = refusal.of(context.repository);
         refusal.record(coordinator, started);
-        coordinator.metrics.tally.attribute(context.repository, refusal.outcome());
         SubmitError::from(refusal)
     };
     let snapshot = match PushSnapshot::read(coordinator, context.repository).await {

@@ -94,9 +94,8 @@ fn status(error: &ContentError) -> StatusCode {
         ContentError::Overloaded(_) => StatusCode::TOO_MANY_REQUESTS,
         ContentError::Git(GitError::Failed(_)) => StatusCode::INTERNAL_SERVER_ERROR,
         ContentError::OutcomeUnknown(_) => StatusCode::BAD_GATEWAY,
-        ContentError::Git(GitError::Unavailable(_)) | ContentError::Unavailable(_) => {
-            StatusCode::SERVICE_UNAVAILABLE
-        }
+        ContentError::Git(GitError::Overloaded(_) | GitError::Unavailable(_))
+        | ContentError::Unavailable(_) => StatusCode::SERVICE_UNAVAILABLE,
         ContentError::Git(GitError::Push(error)) => responses::push_error(error).status(),
     }
 }

@@ -6,7 +6,7 @@ use trued_model::wire::content::{Paged, TreePath};
 use trued_replication::content::ContentReadError;
 use trued_replication::creation::CreateError;
 use trued_replication::creation::fork::ForkError;
-use trued_replication::push::{AccessError, SubmitError};
+use trued_replication::push::{AccessError, Refusal, SubmitError};
 use trued_replication::reads::ReadError;
 use trued_runtime::memory::MemoryError;
 
@@ -41,6 +41,7 @@ pub enum ContentError {
     Rejected(String),
     #[error("{0}")]
     Overloaded(String),
+    /// A read or a push has failed, and has counted that. See [`Self::unavailable`].
     #[error("{0}")]
     Unavailable(String),
     /// The write may have happened.
@@ -55,6 +56,11 @@ impl ContentError {
             .into()
     }
 
+    /// Returns a failure that the service has yet to count.
+    pub(super) fn unavailable(message: impl Into<String>) -> Self {
+        GitError::Unavailable(message.into()).into()
+    }
+
     pub(super) fn name_taken() -> Self {
         Self::Invalid("name already exists on this account".to_owned())
     }
@@ -63,9 +69,8 @@ impl ContentError {
     pub(super) const fn outcome(&self) -> &'static str {
         match self {
             Self::Overloaded(_) => "overloaded",
-            Self::Unavailable(_) | Self::Git(GitError::Unavailable(_) | GitError::Failed(_)) => {
-                "unavailable"
-            }
+            Self::Unavailable(_) => "unavailable",
+            Self::Git(error) => error.outcome(),
             _ => "refused",
         }
     }
@@ -84,7 +89,7 @@ impl From<AccessError> for ContentError {
     fn from(error: AccessError) -> Self {
         match error {
             AccessError::Revoked => Self::Rejected(error.to_string()),
-            AccessError::Unavailable => Self::Unavailable(error.to_string()),
+            AccessError::Unavailable => Self::unavailable(error.to_string()),
         }
     }
 }
@@ -93,7 +98,7 @@ impl From<DatabaseError> for ContentError {
     /// Logs the error, which clients must not see.
     fn from(error: DatabaseError) -> Self {
         tracing::warn!(error = &error as &dyn std::error::Error, "content request failed");
-        Self::Unavailable("the database is down: try again".to_owned())
+        Self::unavailable("the database is down: try again")
     }
 }
 
@@ -104,6 +109,7 @@ impl From<ContentReadError> for ContentError {
             | ContentReadError::Refused(reason) => Self::Invalid(reason),
             ContentReadError::Read(ReadError::OverShare(reason))
             | ContentReadError::Overloaded(reason) => Self::Overloaded(reason),
+            ContentReadError::Read(error @ ReadError::Busy) => Self::Overloaded(error.to_string()),
             ContentReadError::Read(error) => Self::Unavailable(error.to_string()),
             ContentReadError::Failed(reason) => Self::Unavailable(reason),
             ContentReadError::Memory(error) => error.into(),
@@ -134,7 +140,7 @@ impl From<RefUpdateError> for ContentError {
             RefUpdateError::NotEmpty | RefUpdateError::Rejected(..) => Self::Conflict(message),
             RefUpdateError::DatabaseDown
             | RefUpdateError::NoAuthoritativeReplica
-            | RefUpdateError::NoQuorum(_) => Self::Unavailable(message),
+            | RefUpdateError::NoQuorum(_) => Self::unavailable(message),
             RefUpdateError::ShuttingDown | RefUpdateError::Push(_) => Self::OutcomeUnknown(message),
         }
     }
@@ -154,7 +160,7 @@ impl From<CreateError> for ContentError {
             CreateError::DiskFull
             | CreateError::Recovering
             | CreateError::TooFewReplicas { .. }
-            | CreateError::PlacementRule(_) => Self::Unavailable(message),
+            | CreateError::PlacementRule(_) => Self::Git(Refusal::from(error).into()),
         }
     }
 }
@@ -168,7 +174,8 @@ impl From<ForkError> for ContentError {
             ForkError::Exists => Self::name_taken(),
             ForkError::Create(error) => error.into(),
             ForkError::Forbidden(_) => Self::Rejected(message),
-            ForkError::Unavailable(_) => Self::Unavailable(message),
+            ForkError::Overloaded(_) => GitError::Overloaded(message).into(),
+            ForkError::Unavailable(_) => Self::unavailable(message),
         }
     }
 }

@@ -157,8 +157,7 @@ impl ContentSession {
             AuthDecision::Unavailable => return Err(AccessError::Unavailable.into()),
         };
 
-        let route =
-            route.map_err(|_| ContentError::Unavailable(LOOKUP_FAILED_MESSAGE.to_owned()))?;
+        let route = route.map_err(|_| ContentError::unavailable(LOOKUP_FAILED_MESSAGE))?;
         let client = Client::new(&claim.granted.get_or_init(|| allowance).user, claim.address);
         let context =
             RequestContext { target, client, claim, protocol: None, route_override: None };

@@ -153,14 +153,14 @@ impl RepositoryLister {
         owner: &str,
     ) -> Result<T, ContentError> {
         match &result {
-            Ok(_) => self.rejections.reads.count_read("served"),
+            Ok(_) => self.rejections.count(Access::Read, "served", ""),
             Err(ContentError::Git(GitError::Unauthenticated)) if credentials.is_none() => {}
             Err(error) => {
                 if *error == ContentError::Git(GitError::Unauthenticated) {
                     let reason = "the credentials are not valid";
                     log_denial(address, owner, Access::Read, reason);
                 }
-                self.rejections.count(Access::Read, error.outcome());
+                self.rejections.count(Access::Read, error.outcome(), &error.to_string());
             }
         }
         result

@@ -164,7 +164,7 @@ impl ContentSession {
         self.id()?;
         validate::ref_name(name)?;
         if self.dispatcher.route_cache.is_database_down() {
-            return Err(ContentError::Unavailable(READ_ONLY_MESSAGE.to_owned()));
+            return Err(ContentError::unavailable(READ_ONLY_MESSAGE));
         }
         if let Some(patterns) = self.context.claim.ref_limit()
             && !patterns.iter().any(|pattern| matches_glob(pattern.as_bytes(), &name.0))
