@@ -230,6 +230,7 @@ async fn status(State(agents): AgentsState, Path(name): Path<String>) -> Respons
         git_version: text(&server.git_version),
         disk_state: trued_model::fleet::DiskState::Ok,
         inventory_generation: 0,
+        replicas: None,
         inventory_complete: true,
         first_scan_percent: 100,
         catching_up: false,

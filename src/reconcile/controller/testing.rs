@@ -82,7 +82,7 @@ pub(super) struct ControllerFixture {
     files: Mutex<DefinitionFiles>,
     /// Files that are stored as the operator's, whose goals are paced.
     pub(super) operator: DefinitionFiles,
-    agents: BTreeMap<String, StatusAgent>,
+    pub(crate) agents: BTreeMap<String, StatusAgent>,
     pub(super) ids: Vec<FileserverId>,
     pub(super) trigger: ReconcileTrigger,
     pub(super) metrics: Arc<ControllerMetrics>,

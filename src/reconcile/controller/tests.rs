@@ -371,6 +371,29 @@ on_each_engine! {
         stop.cancel();
     }
 
+    async fn disk_that_returns_to_a_snapshot_under_the_same_start_is_compared_again(scratch) {
+        let mut fixture = setup(scratch, 3).await;
+        let id = fixture.repository("a/b", 3, 3).await;
+        for agent in fixture.agents.values() {
+            agent.state().generation = 50;
+        }
+        let compared = "SELECT count(*) FROM fileservers WHERE inventory_generation = 50";
+        let missing = "SELECT count(*) FROM inventory_drift WHERE found = 'missing'";
+        let stop = fixture.run(fast_settings()).await;
+        fixture.wait_until("compared", async |fixture| fixture.query_i64(compared).await == 3).await;
+
+        fixture.agents["fs-1"].state().entries.remove(&id);
+        fixture.agents["fs-1"].state().generation = 7;
+        fixture.wait_until("flagged", async |fixture| fixture.query_i64(missing).await == 1).await;
+        stop.cancel();
+
+        // This one has made as many changes again. A new controller begins with the hourly count.
+        fixture.agents["fs-2"].state().entries.remove(&id);
+        let stop = fixture.run(fast_settings()).await;
+        fixture.wait_until("counted", async |fixture| fixture.query_i64(missing).await == 2).await;
+        stop.cancel();
+    }
+
     // Runs in CI.
     async fn replica_restored_from_snapshot_is_flagged(scratch) {
         let mut fixture = setup(scratch, 3).await;

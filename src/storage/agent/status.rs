@@ -113,6 +113,7 @@ impl StatusMonitor {
             agent_version: trued_runtime::version(),
             git_version: store.git.version().to_owned(),
             inventory_generation: inventory.generation,
+            replicas: i64::try_from(store.inventory.replica_count()).ok(),
             inventory_complete: inventory.complete,
             first_scan_percent: inventory.percent,
             catching_up: server.catching_up,

@@ -156,6 +156,7 @@ fn status_of(agent: &AgentState) -> AgentStatus {
         git_version: "2".into(),
         disk_state: DiskState::Ok,
         inventory_generation: agent.generation,
+        replicas: i64::try_from(agent.entries.values().filter(|entry| entry.present).count()).ok(),
         inventory_complete: agent.inventory_complete,
         first_scan_percent: 100,
         catching_up: false,

@@ -43,6 +43,9 @@ pub struct AgentStatus {
     pub git_version: String,
     /// Incremented for each change that the inventory detects.
     pub inventory_generation: i64,
+    /// Number of replicas in the inventory. Agents of 0.1 report none.
+    #[serde(default)]
+    pub replicas: Option<i64>,
     /// Whether the first inventory scan since startup is complete.
     pub inventory_complete: bool,
     /// The share of the replicas that this scan has compared.

@@ -6,6 +6,7 @@ use std::time::Duration;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;
 use trued_db::Database;
+use trued_db::reconcile::circuit_breakers::counter_value;
 use trued_model::id::FileserverId;
 use trued_rpc::AgentClient;
 use trued_runtime::recovery_key::RecoveryKeys;
@@ -14,8 +15,9 @@ use super::assessment::InventoryState;
 use super::inventory::{self, CompareError, InventorySummary};
 use super::{MonitoredFileserver, quarantine};
 
-/// Interval for listing a fileserver's quarantine. By default, entries are kept for a week.
-const QUARANTINE_LIST_INTERVAL: Duration = Duration::from_hours(1);
+/// Interval for listing a fileserver's quarantine, whose entries are kept for a week by default,
+/// and for comparing its number of replicas with the database's.
+const AUDIT_INTERVAL: Duration = Duration::from_hours(1);
 /// Maximum concurrent inventory comparisons.
 const MAX_COMPARISONS: usize = 4;
 
@@ -26,7 +28,7 @@ type FinishedComparison = (FileserverId, Result<InventorySummary, CompareError>)
 pub(super) struct ComparisonHistory {
     /// The latest comparison task, which may have finished.
     latest: Option<AbortHandle>,
-    quarantine_listed_at: Option<Instant>,
+    audited_at: Option<Instant>,
 }
 
 pub(super) struct ComparisonScheduler {
@@ -44,8 +46,8 @@ impl ComparisonScheduler {
         Self { database, agents, keys, running: JoinSet::new(), waiting: VecDeque::new() }
     }
 
-    /// Starts a comparison if the agent has restarted, its inventory has changed, or a quarantine
-    /// listing is due.
+    /// Starts a comparison if the agent has restarted, its inventory has changed, or an audit is
+    /// due. It is a full one whenever the agent and the database may disagree about older changes.
     pub(super) fn start(&mut self, monitored: &mut MonitoredFileserver) {
         let id = monitored.row.id;
         if self.running.len() >= MAX_COMPARISONS {
@@ -63,17 +65,15 @@ impl ComparisonScheduler {
         let ready = status.inventory_complete && monitored.row.empty_since.is_none();
         let is_full =
             InventoryState::of(&monitored.row, Some(status)) == InventoryState::Uncompared;
-        let changed = status.inventory_generation > monitored.row.inventory_generation;
-        let list_quarantine = is_full
-            || history
-                .quarantine_listed_at
-                .is_none_or(|at| at.elapsed() >= QUARANTINE_LIST_INTERVAL);
-        if !ready || !(is_full || changed || list_quarantine) {
+        let changed = status.inventory_generation != monitored.row.inventory_generation;
+        let is_audit =
+            is_full || history.audited_at.is_none_or(|at| at.elapsed() >= AUDIT_INTERVAL);
+        if !ready || !(is_full || changed || is_audit) {
             return;
         }
 
-        if list_quarantine {
-            history.quarantine_listed_at = Some(Instant::now());
+        if is_audit {
+            history.audited_at = Some(Instant::now());
         }
         let since = if is_full { None } else { Some(monitored.row.inventory_generation) };
         let db = self.database.clone();
@@ -81,12 +81,19 @@ impl ComparisonScheduler {
         let keys = self.keys.clone();
         let target = monitored.row.endpoint();
         let start_id = status.start_id.clone();
+        let stored = status.replicas;
         let task = self.running.spawn(async move {
-            if list_quarantine {
+            if is_audit {
                 quarantine::sync(&db, &agents, id, &target).await;
             }
-            let result =
-                inventory::compare(&db, &agents, &keys, id, &target, &start_id, since).await;
+            let compare = |since| {
+                Box::pin(inventory::compare(&db, &agents, &keys, id, &target, &start_id, since))
+            };
+            let is_miscounted = is_audit && is_miscounted(&db, id, stored).await;
+            let result = match compare(since.filter(|_| !is_miscounted)).await {
+                Err(CompareError::Reverted) => compare(None).await,
+                result => result,
+            };
             (id, result)
         });
         history.latest = Some(task);
@@ -107,4 +114,11 @@ impl ComparisonScheduler {
     pub(super) async fn join_next(&mut self) -> Option<FinishedComparison> {
         self.running.join_next().await?.ok()
     }
+}
+
+/// Whether the agent's number of replicas differs from the database's. A copy in progress can also
+/// cause that, which costs one needless comparison.
+async fn is_miscounted(db: &Database, id: FileserverId, stored: Option<i64>) -> bool {
+    let Some(stored) = stored else { return false };
+    counter_value(db, &format!("replicas@{id}")).await.is_ok_and(|known| known != stored)
 }

@@ -39,6 +39,9 @@ pub(crate) enum CompareError {
     /// The inventory belongs to a different start of the agent.
     #[error("the agent restarted during the comparison")]
     Restarted,
+    /// The agent has forgotten changes that it reported, as after the return to a snapshot.
+    #[error("the agent's inventory is older than at the last comparison")]
+    Reverted,
     /// A page did not advance the cursor.
     #[error("the agent returned a page that does not advance the cursor")]
     NoProgress,
@@ -97,6 +100,9 @@ pub(crate) async fn compare(
         let page = agents.call(calls::ListInventory, endpoint, scope::Fileserver, &query).await?;
         if page.start_id != start_id {
             return Err(CompareError::Restarted);
+        }
+        if since.is_some_and(|since| page.generation < since) {
+            return Err(CompareError::Reverted);
         }
         // Keep the first page's generation, so that concurrent changes are read again next time.
         generation.get_or_insert(page.generation);
