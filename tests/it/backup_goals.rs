@@ -125,6 +125,23 @@ fn backed_up_fleet(url: &str, environment: &[(&'static str, String)]) -> LocalFl
 }
 
 #[test]
+fn chain_that_has_lost_a_pack_is_replaced_and_never_extended() {
+    let store = tempfile::tempdir().unwrap();
+    let up = backed_up_fleet(store.path().to_str().unwrap(), &[]);
+    let delete_packs =
+        || files(store.path(), ".pack").iter().for_each(|pack| fs::remove_file(pack).unwrap());
+    delete_packs();
+    wait_for_backup(&up, "a probe notices the loss", |backup| backup["chains"] == 2);
+
+    delete_packs();
+    up.run_ok(&["backup", "now", "site"]);
+    wait_for_backup(&up, "the next backup starts a chain", |backup| backup["chains"] == 3);
+    assert_eq!(files(store.path(), ".manifest").len(), 3);
+    let from = store.path().to_str().unwrap();
+    up.run_ok(&["backup", "restore", "site", "--name", "copy", "--from", from]);
+}
+
+#[test]
 #[ignore = "runs with --full"]
 fn backups_after_a_rotation_do_not_need_the_old_key() {
     let store = tempfile::tempdir().unwrap();
@@ -158,7 +175,7 @@ fn assert_refills(up: &LocalFleet, empty_store: impl FnOnce()) {
     let wait_for_code = |is_raised: bool| {
         wait_until("the health code changes", secs(90), || {
             let health = health();
-            if health.contains("BACKUP_STORE_REPLACED") == is_raised { Ok(()) } else { Err(health) }
+            if health.contains("BACKUPS_BEHIND") == is_raised { Ok(()) } else { Err(health) }
         });
     };
     wait_for_code(true);

@@ -4,7 +4,7 @@
 //! marker, and every chain becomes due. The marker is renewed after backups, so an older copy of
 //! the store lacks it too. A new recovery key also invalidates it, so records are signed again.
 //!
-//! Backups can also be deleted while the marker stays, so each probe looks for one chain too.
+//! Backups can also be deleted while the marker stays, so each probe lists one chain too.
 
 use crate::Worker;
 use std::path::Path;
@@ -12,14 +12,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
-use trued_backup::{BackupError, IdentityMarkers, RepositoryBackup};
+use trued_backup::{BackupError, IdentityMarkers, ListedPoint, RepositoryBackup};
 use trued_db::access::recovery_key;
 use trued_db::reconcile::{clock_state, recovery_hold};
-use trued_db::storage::backups::{self, StoreIdentity};
+use trued_db::storage::backups::{self, Chain, StoreIdentity};
 use trued_db::{Database, DatabaseError};
-use trued_model::Timestamp;
 use trued_model::goal::GoalEvent;
 use trued_model::id::RepositoryId;
+use trued_model::{ByteSize, Timestamp};
 use trued_notify::ReconcileTrigger;
 use trued_object_store::Store;
 use trued_runtime::recovery_key::RecoveryKeys;
@@ -45,6 +45,16 @@ pub(crate) enum IdentityError {
     Backup(#[from] BackupError),
     #[error(transparent)]
     Database(#[from] DatabaseError),
+}
+
+/// Whether the listing has the chain's full point, and as many points and bytes as were written.
+/// Read the chain first, so that a concurrent backup can only add to the listing.
+pub(crate) fn has_all_files(chain: &Chain, listing: &[ListedPoint]) -> bool {
+    let points = || listing.iter().filter(|point| point.complete && point.id.chain == chain.chain);
+    let bytes: ByteSize = points().map(|point| point.content_bytes).sum();
+    points().any(|point| point.id.created_at == chain.chain)
+        && usize::try_from(chain.points).is_ok_and(|written| points().count() >= written)
+        && bytes >= chain.bytes
 }
 
 /// Probes a worker's backup store, and keeps its identity marker and the fleet's description.
@@ -130,7 +140,7 @@ impl BackupStoreMonitor {
             let backup =
                 RepositoryBackup::new(self.store.clone(), self.keys.clone(), &self.fleet, id);
             // The marker is read again because the directory may have been unmounted meanwhile.
-            if backup.has_full_point(expected.chain).await?
+            if has_all_files(&expected, &backup.points().await?)
                 || !self.markers.has(identity.marker).await?
             {
                 break;

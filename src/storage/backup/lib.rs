@@ -47,7 +47,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use trued_git::refs::RefSnapshot;
 use trued_model::ByteSize;
-use trued_model::Timestamp;
 use trued_model::id::RepositoryId;
 use trued_object_store::lfs::{LfsDirectory, LfsObject, LfsOid};
 use trued_object_store::{Digest, Store, StoreError, verify};
@@ -130,6 +129,8 @@ pub struct ListedPoint {
     pub complete: bool,
     /// Excludes LFS objects.
     pub bytes: ByteSize,
+    /// The part of `bytes` that its pack and its ref list have.
+    pub content_bytes: ByteSize,
 }
 
 /// Returns the IDs of the fleets that have backups in `store`.
@@ -227,9 +228,13 @@ impl RepositoryBackup {
                 id,
                 complete: false,
                 bytes: ByteSize::ZERO,
+                content_bytes: ByteSize::ZERO,
             });
             point.complete |= kind == "manifest";
             point.bytes += object.size;
+            if ["pack", "refs"].contains(&kind) {
+                point.content_bytes += object.size;
+            }
         }
 
         let latest = clock::now() + MAX_CLOCK_SKEW;
@@ -246,20 +251,6 @@ impl RepositoryBackup {
             }
         }
         Ok(listed)
-    }
-
-    /// Returns whether the store lists the manifest of the chain's full point.
-    pub async fn has_full_point(&self, chain: Timestamp) -> Result<bool, BackupError> {
-        let directory = self.key(&format!("points/{}", chain.as_millis()));
-        let full_point = format!("{directory}/{}-v", chain.as_millis());
-        let mut objects = self.store.list(&directory);
-        while let Some(object) = objects.try_next().await? {
-            let file = object.key.strip_prefix(&full_point).and_then(|rest| rest.split_once('.'));
-            if matches!(file, Some((_, "manifest"))) {
-                return Ok(true);
-            }
-        }
-        Ok(false)
     }
 
     /// Reads and checks a point's manifest.

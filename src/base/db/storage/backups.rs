@@ -40,6 +40,8 @@ pub struct Chain {
     pub base_changes: i64,
     /// Number of backup points, or 0 if the chain was found in the store.
     pub points: i64,
+    /// Size of their packs and ref lists.
+    pub bytes: ByteSize,
     /// Repository version at the last point.
     pub version: i64,
     /// Time of the last point.
@@ -181,6 +183,43 @@ pub async fn awaits_refill(db: &Database) -> Result<bool> {
     .await
 }
 
+/// Returns the time of the oldest change without a backup, or `None` if backups are disabled.
+///
+/// First and requested backups are due without a time, so a sample of each is dated: a first one by
+/// its oldest replica, and a request by its finding or the last backup, whichever is later.
+pub async fn oldest_unsaved_change(db: &Database) -> Result<Option<Timestamp>> {
+    db.read(
+        r"/* backups::oldest_unsaved_change */
+          SELECT min(since)
+            FROM (SELECT min(backup_due_since) AS since
+                    FROM repositories
+                   WHERE backup_due_since > 0
+                   UNION ALL
+                  SELECT (SELECT min(state_since) FROM replicas WHERE repository_id = unsaved.id)
+                    FROM (SELECT id
+                            FROM repositories
+                           WHERE backup_due_since = 0
+                           ORDER BY backup_due_since
+                           LIMIT 100) AS unsaved
+                   UNION ALL
+                  SELECT {sqlite: max}{postgres: greatest}(
+                           (SELECT COALESCE(min(opened_at), (SELECT now FROM clock))
+                              FROM findings
+                             WHERE repository_id = requested.id AND repair = 'back-up'),
+                           (SELECT COALESCE(max(backed_up_at), 0)
+                              FROM backup_chains
+                             WHERE repository_id = requested.id))
+                    FROM (SELECT id
+                            FROM repositories
+                           WHERE backup_due_since < 0
+                           ORDER BY backup_due_since
+                           LIMIT 100) AS requested) AS changes
+           WHERE EXISTS (SELECT 1 FROM fleet_settings WHERE id = 1 AND backup_store IS NOT NULL)",
+    )
+    .scalar()
+    .await
+}
+
 /// Makes a backup due although the version is unchanged, for example after an LFS upload.
 pub(crate) async fn mark_changed(tx: &mut Tx, id: RepositoryId) -> Result<()> {
     let sql = r"/* backups::mark_changed */
@@ -253,8 +292,8 @@ pub async fn chains(db: &Database, id: RepositoryId) -> Result<Vec<Chain>> {
     // whole fleet, whereas one repository has few chains.
     db.read(
         r"/* backups::chains */
-          SELECT chain, base_changes, points, version, backed_up_at, verified_at, verified_point,
-                 unverified_points, error, superseded_at,
+          SELECT chain, base_changes, points, bytes, version, backed_up_at, verified_at,
+                 verified_point, unverified_points, error, superseded_at,
                  backed_up_at < (SELECT backup_store_since
                                    FROM fleet_settings
                                   WHERE id = 1) AS predates_store
@@ -525,7 +564,7 @@ pub async fn record_loss(db: &Database, id: RepositoryId, chain: Timestamp) -> R
         .await?;
     let is_lost = is_live && is_current;
     if is_lost {
-        let error = format!("the store has lost the full point of chain {}", chain.as_millis());
+        let error = format!("the store has lost files of chain {}", chain.as_millis());
         record_verification_in_tx(&mut tx, id, chain, Err(&error)).await?;
     }
     tx.commit().await?;

@@ -54,6 +54,32 @@ async fn finish(db: &Database, attempt: &Attempt, pending: PendingBackup, chain:
 }
 
 on_each_engine! {
+    async fn unsaved_change_is_dated_however_it_became_due(db) {
+        create(db).await;
+        let oldest = async || {
+            backups::oldest_unsaved_change(db).await.unwrap().map(Timestamp::as_millis)
+        };
+        assert_eq!(oldest().await, None, "backups are off");
+        execute(db, "UPDATE fleet_settings SET backup_store = 'store'").await;
+        execute(db, "UPDATE repositories SET created_at = 1").await;
+        execute(db, "UPDATE replicas SET state_since = 2").await;
+        assert_eq!(oldest().await, Some(2), "a restored repository keeps its date of creation");
+
+        let attempt = claim(db).await;
+        finish(db, &attempt, pending(db).await, 10).await;
+        assert_eq!(oldest().await, None);
+        execute(db, "UPDATE repositories SET backup_due_since = 3").await;
+        assert_eq!(oldest().await, Some(3));
+
+        backups::request(db, ID, backups::BackupKind::Full).await.unwrap();
+        execute(db, "UPDATE findings SET repair = 'back-up', opened_at = 5").await;
+        for (backed_up_at, since) in [(4_i64, 5), (6, 6)] {
+            let update = db.write("UPDATE backup_chains SET backed_up_at = $1");
+            update.bind(backed_up_at).execute().await.unwrap();
+            assert_eq!(oldest().await, Some(since));
+        }
+    }
+
     async fn a_change_during_a_backup_stays_due(db) {
         create(db).await;
         let attempt = claim(db).await;

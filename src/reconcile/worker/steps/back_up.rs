@@ -8,6 +8,7 @@ use super::backup::{
 use super::lfs::RepositoryLfs;
 use super::{StepContext, StepResult};
 use crate::Worker;
+use crate::backup_store::has_all_files;
 use crate::outcome::StepOutcome;
 use std::collections::BTreeSet;
 use trued_backup::{
@@ -46,7 +47,7 @@ pub(super) async fn run(step: StepContext<'_>) -> StepResult {
     let signing_key = worker.recovery_keys.signing_key().map_err(BackupError::from)?;
     write_record(worker, &backup).await?;
     let points = backup.points().await?;
-    let is_stored = |chain: &Chain| points.iter().any(|point| point.id.chain == chain.chain);
+    let is_stored = |chain: &Chain| has_all_files(chain, &points);
     if pending.is_record_only && current_chain(&chains).is_some_and(is_stored) {
         backups::finish_record(db, attempt, pending).await?;
         return Ok(StepOutcome::succeeded("record stored"));
@@ -175,7 +176,9 @@ async fn find_parent(
     points: &[ListedPoint],
 ) -> Result<Option<Manifest>, BackupError> {
     let current = current_chain(chains).filter(|chain| chain.base_changes >= pending.full_from);
-    let Some(current) = current else { return Ok(None) };
+    let Some(current) = current.filter(|chain| has_all_files(chain, points)) else {
+        return Ok(None);
+    };
     let newest = points.iter().rfind(|point| point.complete).map(|point| point.id);
     let newest = newest_point(current, points).filter(|point| Some(*point) == newest);
     let Some(newest) = newest else { return Ok(None) };

@@ -21,7 +21,7 @@ pub(super) const GARBAGE_AGE: Duration = Duration::from_hours(1);
 
 /// Postpones the attempt, before it transfers anything, while the store fails its probes. That has
 /// its own health code, and uses no retry so that work resumes soon after the store does. An error
-/// of a store that passes its probes remains a failure, which `REPAIR_FAILING` reports.
+/// of a store that passes its probes remains a failure, which `BACKLOG_STALLED` reports.
 pub(super) fn wait_for_store(worker: &Worker) -> Result<(), StepOutcome> {
     let Some(problem) = worker.stores.backup.as_ref().and_then(Store::problem) else {
         return Ok(());
