@@ -22,14 +22,19 @@ const GRAFANA_DASHBOARDS: [&str; 3] = [
     include_str!("../../../../packaging/grafana/routers.json"),
 ];
 
-/// All SQL queries of the bundled dashboards, with an unbounded time range.
-fn queries() -> Vec<String> {
+/// The title and the query of each SQL panel of the dashboards, with an unbounded time range.
+fn panels() -> BTreeMap<String, String> {
     let boards =
         GRAFANA_DASHBOARDS.map(|board| serde_json::from_str::<serde_json::Value>(board).unwrap());
-    let panels = boards.iter().flat_map(|board| board["panels"].as_array().unwrap());
-    let targets = panels.flat_map(|panel| panel["targets"].as_array().unwrap());
-    let texts = targets.filter_map(|target| target["rawSql"].as_str());
-    texts.map(|text| text.replace("$__from", "0").replace("$__to", "9000000000000")).collect()
+    let mut found = BTreeMap::new();
+    for panel in boards.iter().flat_map(|board| board["panels"].as_array().unwrap()) {
+        let targets = panel["targets"].as_array().unwrap();
+        for text in targets.iter().filter_map(|target| target["rawSql"].as_str()) {
+            let sql = text.replace("$__from", "0").replace("$__to", "9000000000000");
+            assert_eq!(found.insert(panel["title"].as_str().unwrap().to_owned(), sql), None);
+        }
+    }
+    found
 }
 
 /// The example queries of the documentation.
@@ -83,14 +88,59 @@ const INDEXED_QUERIES: [(&str, &str); 9] = [
     (
         r"SELECT *
             FROM repository_redundancy
-           WHERE repository_id IN (SELECT id FROM repositories WHERE miscounted)
+           WHERE repository_id IN (SELECT id FROM repositories WHERE miscounted
+                                    UNION SELECT repository_id FROM impaired_repositories)
            ORDER BY repository_id
            LIMIT 100",
         "repositories",
     ),
 ];
 
+/// The first fileserver has just died, the last is being evacuated, and a repair fails and waits.
+const DAMAGE: [&str; 4] = [
+    "UPDATE fileservers SET health = 'offline' WHERE id = 1",
+    "UPDATE fileservers SET intent = 'evacuate', drain_since = 1 WHERE id = 6",
+    r#"UPDATE findings SET state = 'ready', deferral = '{"why": "no_source"}'"#,
+    r"INSERT INTO attempt_history
+             (id, finding_id, goal, repair, step, number, outcome, subject, repository_id,
+              queued_at, finished_at, message, plan, bytes, epoch)
+      SELECT o.number, n.id, n.goal, n.repair, 'resync', o.number, o.outcome, n.subject,
+             n.repository_id, 1, 2, o.outcome, n.hints, 0, 1
+        FROM findings n,
+             (SELECT 1 AS number, 'failed' AS outcome UNION SELECT 2, 'succeeded') AS o",
+];
+
+/// For each panel, one column and its values after [`DAMAGE`].
+const EXPECTED_ROWS: [(&str, &str, &[&str]); 7] = [
+    ("Wait reasons", "wait_reason || ' ' || findings", &["no_source 1"]),
+    ("Most urgent findings", "repository", &["stranded"]),
+    ("Failed attempts", "repository || ' ' || message", &["stranded failed"]),
+    ("Under- or over-replicated repositories", "repository", &["short", "stranded", "surplus"]),
+    ("Goals", "goal || ' ' || state", &["a unmet"]),
+    (
+        "Fileservers by rack",
+        "health || ' ' || intent",
+        &[
+            "offline serve",
+            "online evacuate",
+            "online serve",
+            "online serve",
+            "online serve",
+            "online serve",
+        ],
+    ),
+    ("Evacuations", "fileserver", &["fs6"]),
+];
+
+/// Returns the sorted values of a query's only column.
 #[allow(clippy::disallowed_types, reason = "the queries come from the bundled dashboards")]
+async fn texts(db: &Database, sql: String) -> Vec<String> {
+    let mut values: Vec<String> = db.read(sqlx::AssertSqlSafe(sql)).scalars().await.unwrap();
+    values.sort();
+    values
+}
+
+#[allow(clippy::disallowed_types, reason = "the queries come from the documentation")]
 async fn assert_runs(db: &Database, sql: &str) {
     let text = sqlx::AssertSqlSafe(sql.to_owned());
     db.read(text).execute().await.expect(sql);
@@ -143,13 +193,24 @@ on_each_engine! {
         }
     }
 
-    async fn bundled_dashboard_queries_run(db) {
-        SyntheticBacklog { fileservers: 3, open: 50, due: 40 }.fill(db).await.unwrap();
-        let queries = queries();
-        assert!(queries.len() > 5, "only {queries:?}");
-        for sql in queries {
-            assert_runs(db, &sql).await;
+    async fn each_panel_shows_its_part_of_a_damaged_fleet(db) {
+        let on = fileservers(db, 6).await;
+        let stranded = repository(db, "stranded", 3, &on[..3]).await.id;
+        repository(db, "intact", 3, &on[1..4]).await;
+        repository(db, "short", 3, &on[1..3]).await;
+        repository(db, "surplus", 3, &on[1..5]).await;
+        evaluate(db, "a", &repository_rows([stranded.0])).await;
+        for damage in DAMAGE {
+            execute(db, damage).await;
         }
+
+        let mut panels = panels();
+        for (title, column, expected) in EXPECTED_ROWS {
+            let sql = panels.remove(title).expect(title);
+            let sql = format!("SELECT CAST({column} AS TEXT) FROM ({sql}) AS panel");
+            assert_eq!(texts(db, sql).await, expected, "{title}");
+        }
+        assert!(panels.is_empty(), "these panels lack expected rows: {panels:?}");
     }
 
     async fn documented_queries_run(db) {
@@ -234,7 +295,7 @@ async fn dashboard_role_reads_only_published_relations() {
     for view in published::names() {
         run_query(&mut session, format!("SELECT count(*) FROM {view}")).await.expect(view);
     }
-    for sql in queries().into_iter().chain(examples().into_iter().map(str::to_owned)) {
+    for sql in panels().into_values().chain(examples().into_iter().map(str::to_owned)) {
         run_query(&mut session, sql.clone()).await.expect(&sql);
     }
     for table in PRIVATE {
