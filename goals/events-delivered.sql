@@ -1,6 +1,7 @@
 -- summary:  Every webhook event is delivered within :after.
 -- triggers: none
 -- requires: webhooks
+-- severity: high
 -- param:    after = 5m
 --
 -- Returns one row per webhook, with its oldest event. Only the first event of each repository has a

@@ -1,6 +1,7 @@
 -- summary:  No mirror's pull is overdue by more than :overdue.
 -- triggers: none
 -- requires: mirrors
+-- severity: high
 -- param:    overdue = 30m
 --
 -- The lag is the time since the last successful pull began. The mirror has every change that its

@@ -73,9 +73,6 @@ start_postgres() {
 listen_addresses = '127.0.0.1'
 unix_socket_directories = ''
 max_connections = 400
-fsync = off
-synchronous_commit = off
-full_page_writes = off
 password_encryption = md5
 dynamic_shared_memory_type = mmap
 CONF

@@ -45,7 +45,7 @@ start_postgres() {
     as_postgres initdb -D "$data" -U trued -E UTF8 --locale=C --auth=trust --no-sync >"$work/postgres.log"
     at_exit as_postgres "$(command -v pg_ctl)" -D "$data" -m immediate stop
     as_postgres pg_ctl -D "$data" -w -t 300 start >>"$work/postgres.log" 2>&1 \
-        -o "-p ${port[postgres]} -k '' -c listen_addresses=127.0.0.1 -c fsync=off"
+        -o "-p ${port[postgres]} -k '' -c listen_addresses=127.0.0.1"
 }
 
 start_balancer() {

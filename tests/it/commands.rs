@@ -555,7 +555,7 @@ fn assert_other_formats_and_exit_codes(up: &LocalFleet) {
     wait_until("the invalid goal is reported", secs(30), || {
         let output = up.run(&["status"]);
         let text = output_text(&output);
-        if text.contains("GOAL_INVALID") { Ok(()) } else { Err(text) }
+        if text.contains("GOAL_BROKEN") { Ok(()) } else { Err(text) }
     });
     assert_eq!(up.run(&["goal", "evaluate"]).status.code(), Some(7));
 }

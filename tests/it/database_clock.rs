@@ -1,7 +1,6 @@
 //! A wrong database clock destroys nothing and stalls nothing, and a right one expires on time.
 
 use crate::backup_goals::files;
-use crate::differential::http_backend::HttpBackend;
 use crate::router::clone_url;
 use serde_json::Value;
 use std::fs;
@@ -10,6 +9,7 @@ use trued_db::testing::postgres_server;
 use trued_runtime::clock;
 use trued_testkit::engine::{TestDatabase, set_clock_error};
 use trued_testkit::git::{git, git_client_ok};
+use trued_testkit::http_backend::HttpBackend;
 use trued_testkit::process::faketime;
 use trued_testkit::source::small;
 use trued_testkit::up::{LocalFleet, check_healthy};
@@ -121,7 +121,7 @@ impl Fleet {
             check_healthy(&self.up.replicas("site"), &self.source)
         });
         self.wait_for(&["repo", "show", "site"], |shown| shown["backup"]["due"] == false);
-        self.wait_for_status("BACKUP_STORE_REPLACED", false);
+        self.wait_for_status("BACKUPS_BEHIND", false);
         self.up.policy().set_goal("backups-current", &["param.delay=1m"]);
         self.push();
 

@@ -85,7 +85,7 @@ fn assert_inverted_condition_waits(up: &LocalFleet) {
     write_file(&up.data(), "goals/tmp-expires.sql", &EXPIRE_GOAL.replace("LIKE", "NOT LIKE"));
     wait_for_refusal(up, |refusal| refusal.contains("--confirm 3"));
     let health = up.json(&["status"])["health"].clone();
-    assert!(health["codes"].as_array().unwrap().contains(&"GOALS_PENDING".into()), "{health}");
+    assert!(health["codes"].as_array().unwrap().contains(&"GOAL_BROKEN".into()), "{health}");
     for flags in [["--yes"].as_slice(), &["--confirm", "0"], &["--confirm", "1000"]] {
         let refused = apply_saved(up, flags);
         assert!(!refused.status.success(), "{flags:?} confirmed the change");

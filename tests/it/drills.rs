@@ -1,7 +1,6 @@
 //! Disaster drills. A fleet with every kind of policy and repository metadata loses its database,
 //! or everything but its backup store, and must return as it was.
 
-use crate::differential::http_backend::HttpBackend;
 use crate::lfs;
 use crate::router::clone_url;
 use serde_json::{Value, json};
@@ -16,6 +15,7 @@ use trued_testkit::description::wait_for_description;
 use trued_testkit::git::{git, git_client, git_client_ok, git_succeeds, output_text};
 use trued_testkit::goals::run_confirmed;
 use trued_testkit::http::http_client;
+use trued_testkit::http_backend::HttpBackend;
 use trued_testkit::s3::S3Server;
 use trued_testkit::source::{references, small};
 use trued_testkit::ssh::{SshClient, require_openssh};
@@ -502,7 +502,7 @@ pub fn wait_for_no_rows(up: &LocalFleet, query: &'static str) {
 }
 
 /// Returns the sorted values of a query's only column.
-fn select(up: &LocalFleet, query: &'static str) -> Vec<String> {
+pub fn select(up: &LocalFleet, query: &'static str) -> Vec<String> {
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         let url = up.database_url();
         let db = trued_db::Database::open(&url).await.unwrap();

@@ -108,7 +108,7 @@ fn invalid_edit_keeps_previous_version_and_reports_location() {
     let timeout = "probe.sql:4:1: timed out after 1s (57014); ";
     wait_for_refusal(&up, |refusal| refusal.contains(timeout));
     let status = String::from_utf8(up.run(&["status"]).stdout).expect("text");
-    assert!(status.contains("GOAL_INVALID") && status.contains("probe.sql:4:1"), "{status}");
+    assert!(status.contains("GOAL_BROKEN") && status.contains("probe.sql:4:1"), "{status}");
     assert_eq!(up.run(&["goal", "evaluate", "probe"]).status.code(), Some(7));
     up.run_ok(&["goal", "evaluate", "--dry-run", "probe"]);
     assert_eq!(active_revision(&up.url()), revision);
@@ -223,10 +223,10 @@ fn goal_that_times_out_does_not_delay_others() {
         if moved { Ok(()) } else { Err(format!("{first:?} {now:?}")) }
     });
     assert_eq!(up.run(&["status"]).status.code(), Some(7));
-    wait_until("three consecutive failures raise GOAL_STALE", secs(60), || {
+    wait_until("three consecutive failures raise GOAL_BROKEN", secs(60), || {
         let health = up.json(&["status"])["health"].clone();
         let codes = health["codes"].as_array().expect("codes");
-        if codes.iter().any(|code| code == "GOAL_STALE") {
+        if codes.iter().any(|code| code == "GOAL_BROKEN") {
             Ok(())
         } else {
             Err(format!("{health}"))
@@ -239,7 +239,7 @@ pub fn wait_for_refusal(up: &LocalFleet, predicate: impl Fn(&str) -> bool) {
     wait_until("the saved files reach the expected state", secs(90), || {
         let status = up.json(&["status"]);
         let refusal: String = (status["health"]["details"].as_array().into_iter().flatten())
-            .filter(|raised| raised["code"] == "GOAL_INVALID" || raised["code"] == "GOALS_PENDING")
+            .filter(|raised| raised["code"] == "GOAL_BROKEN")
             .map(Value::to_string)
             .collect();
         if predicate(&refusal) { Ok(()) } else { Err(format!("{refusal}\n{}", up.logs())) }

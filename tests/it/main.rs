@@ -46,6 +46,7 @@ mod goal_commands;
 mod goal_edits;
 mod guides;
 mod heal;
+mod health;
 mod journal;
 mod key_rotation;
 mod large;

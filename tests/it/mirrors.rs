@@ -1,12 +1,12 @@
 //! Pull mirrors of stock `git http-backend`, and of another repository of the fleet over SSH.
 
-use crate::differential::http_backend::HttpBackend;
 use crate::lfs;
 use crate::router::{clone_url, on_engines};
 use serde_json::Value;
 use trued_runtime::clock;
 use trued_testkit::fault_proxy::{FaultProxy, ProxyMode};
 use trued_testkit::git::{git, git_client, git_client_ok, output_text};
+use trued_testkit::http_backend::HttpBackend;
 use trued_testkit::process::trued;
 use trued_testkit::ssh::{SshClient, require_openssh};
 use trued_testkit::up::{LocalFleet, QUIET_SCHEDULE};

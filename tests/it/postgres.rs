@@ -209,7 +209,7 @@ fn assert_warns_of_async_replication(fleet: &TestFleet) {
     wait_until("status warns that a failover may lose pushes", secs(30), || {
         let reported =
             fleet.run_unchecked(&["status"]).split_whitespace().collect::<Vec<_>>().join(" ");
-        let ok = reported.contains("CAN BE LOST")
+        let ok = reported.contains("DATABASE_UNSAFE: AN ACKNOWLEDGED PUSH CAN BE LOST")
             && reported.contains("synchronous_standby_names is empty");
         if ok { Ok(()) } else { Err(reported) }
     });

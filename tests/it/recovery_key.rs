@@ -1,9 +1,9 @@
 //! A local fleet that loses its recovery key.
 
-use crate::differential::http_backend::HttpBackend;
 use crate::mirrors::{failed_pull, pull};
 use crate::router::clone_url;
 use trued_testkit::git::{git_client, git_client_ok, output_text};
+use trued_testkit::http_backend::HttpBackend;
 use trued_testkit::process::trued;
 use trued_testkit::source::small;
 use trued_testkit::up::{LocalFleet, QUIET_SCHEDULE};

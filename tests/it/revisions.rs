@@ -192,7 +192,7 @@ fn worker_runs_only_programs_from_its_own_configuration() {
         );
         files.insert(format!("goals/{name}.sql"), goal);
     }
-    fleet.policy().store(|_| files);
+    fleet.policy().store(|_| files.clone());
 
     wait_until("the declared program has run and the other was tried", secs(60), || {
         let backlog = fleet.json(&["backlog", "--goal", "by-name"]);

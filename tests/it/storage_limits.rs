@@ -147,9 +147,9 @@ fn every_route_refuses_growth_and_nothing_else() {
         let text = output_text(&up.run(&["why", subject]));
         assert!(text.contains("refuses growth") && text.contains(REASON), "{text}");
     }
-    let health = &up.json(&["status"])["health"];
-    assert_eq!(health["codes"], json!([]), "{health}");
-    assert!(health.to_string().contains("HEALTH_WARN"), "{health}");
+    let status = up.json(&["status"]);
+    assert_eq!(status["health"]["level"], "HEALTH_OK", "{status}");
+    assert_eq!(status["refused_owners"], json!(["acme"]));
 
     run_ok(&up, "exception pause owners-fit --for 1h --reason test");
     git_client_ok(&source, &["push", &url, "main"]);

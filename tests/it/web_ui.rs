@@ -281,7 +281,7 @@ fn every_page_passes_browser_checks() {
         ("policy", "/policy"),
         ("audit", "/audit"),
         ("help", "/help"),
-        ("runbook", "/help/runbook/GOAL_STALE"),
+        ("runbook", "/help/runbook/GOAL_BROKEN"),
         ("login", "/login"),
     ];
     let routes = ROUTES.lines().filter(|line| line.contains(", get("));

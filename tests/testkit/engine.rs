@@ -112,6 +112,21 @@ pub fn set_clock_error(url: &str, seconds: i64) -> Result<(), String> {
     runtime.expect("build runtime").block_on(set).map_err(|error| error.to_string())
 }
 
+/// Runs a statement on a database of either engine.
+#[allow(clippy::disallowed_types, reason = "the statements are the test's own")]
+pub fn execute(url: &str, statement: String) {
+    let run = async {
+        let db = Database::open(url).await?;
+        let mut tx = BulkTransaction::begin(&db).await?;
+        tx.query(sqlx::AssertSqlSafe(statement)).execute().await?;
+        tx.commit().await?;
+        db.close().await;
+        Ok::<_, trued_db::DatabaseError>(())
+    };
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    runtime.expect("build runtime").block_on(run).expect("run a statement");
+}
+
 /// Runs a statement with `psql` and returns its output.
 pub fn psql(server: &str, statement: &str) -> String {
     let output = Command::new("psql")

@@ -122,7 +122,6 @@ impl PostgresServer {
         for setting in [
             "listen_addresses=127.0.0.1",
             "unix_socket_directories=",
-            "fsync=off",
             "max_connections=200",
             "wal_level=replica",
             // Otherwise a killed server leaks shared memory.

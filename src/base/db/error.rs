@@ -111,9 +111,13 @@ impl DatabaseError {
 
     /// Whether the database's disk is full. The statement changed nothing.
     pub fn is_disk_full(&self) -> bool {
-        let Self::Sql { source: sqlx::Error::Database(error), .. } = self else { return false };
-        error.code().as_deref().is_some_and(|code| DISK_FULL_CODES.contains(&code))
+        matches!(self, Self::Sql { source, .. } if is_disk_full(source))
     }
+}
+
+pub(crate) fn is_disk_full(error: &sqlx::Error) -> bool {
+    let code = error.as_database_error().and_then(sqlx::error::DatabaseError::code);
+    code.is_some_and(|code| DISK_FULL_CODES.contains(&code.as_ref()))
 }
 
 /// Describes a failed direct call of sqlx. The error of a `Query` already has its label.

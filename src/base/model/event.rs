@@ -15,6 +15,8 @@ keyword_enum!(
         FindingClosed = "finding-closed",
         /// A circuit breaker tripped or reset.
         CircuitBreaker = "breaker",
+        /// The level of health or its codes changed.
+        Health = "health",
         /// A finding needs operator intervention.
         Stuck = "stuck",
         /// A draining fileserver is now empty and idle.
@@ -52,6 +54,7 @@ impl FleetEventKind {
             Self::FindingOpened
             | Self::FindingClosed
             | Self::CircuitBreaker
+            | Self::Health
             | Self::Stuck
             | Self::DrainDone => EventQueue::Fleet,
         }
@@ -83,6 +86,12 @@ pub struct FleetEvent {
     /// Whether the circuit breaker is tripped.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tripped: Option<bool>,
+    /// The new level of health, such as `HEALTH_WARN`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub level: Option<String>,
+    /// All health codes that are now raised.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub codes: Option<Vec<String>>,
     /// The repository that was created or removed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub repository: Option<String>,
@@ -103,6 +112,8 @@ impl FleetEvent {
             findings: Vec::new(),
             name: None,
             tripped: None,
+            level: None,
+            codes: None,
             repository: None,
             repository_id: None,
         }

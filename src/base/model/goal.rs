@@ -63,9 +63,9 @@ keyword_enum!(
         Routine = "routine",
         /// Housekeeping.
         Low = "low",
-        /// Normal importance.
+        /// The findings are shown beside health, and raise no warning.
         Normal = "normal",
-        /// Pages an operator.
+        /// The findings raise a warning.
         High = "high",
         /// The data on the returned fileservers would not fit elsewhere if they failed.
         HeadroomLow = "HEADROOM_LOW",

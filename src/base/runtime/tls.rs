@@ -15,6 +15,7 @@ use tokio_rustls::rustls::crypto::ring;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_util::sync::CancellationToken;
+use trued_model::Timestamp;
 
 /// Maximum number of bytes read from a file.
 const MAX_FILE_BYTES: u64 = 1 << 20;
@@ -40,7 +41,13 @@ pub struct ServerCertificate {
     key: PathBuf,
     /// Contents of both files at the last check.
     last_contents: Mutex<PemFiles>,
-    config: RwLock<Arc<ServerConfig>>,
+    loaded: RwLock<Loaded>,
+}
+
+/// The certificate in use.
+struct Loaded {
+    config: Arc<ServerConfig>,
+    expires_at: Option<Timestamp>,
 }
 
 impl std::fmt::Debug for ServerCertificate {
@@ -60,12 +67,12 @@ impl ServerCertificate {
     /// Loads the certificate and key.
     pub fn open(certificate: &Path, key: &Path) -> Result<Self, TlsError> {
         let files = PemFiles { certificate: read_pem_file(certificate)?, key: read_pem_file(key)? };
-        let config = RwLock::new(Arc::new(build_server_config(certificate, key, &files)?));
+        let loaded = RwLock::new(load(certificate, key, &files)?);
         Ok(Self {
             chain: certificate.to_owned(),
             key: key.to_owned(),
             last_contents: Mutex::new(files),
-            config,
+            loaded,
         })
     }
 
@@ -74,8 +81,8 @@ impl ServerCertificate {
     pub fn reload(&self) -> bool {
         match self.load_if_changed() {
             Ok(None) => false,
-            Ok(Some(config)) => {
-                *self.config.write() = Arc::new(config);
+            Ok(Some(loaded)) => {
+                *self.loaded.write() = loaded;
                 tracing::info!(path = %self.chain.display(), "certificate reloaded");
                 true
             }
@@ -89,7 +96,7 @@ impl ServerCertificate {
         }
     }
 
-    fn load_if_changed(&self) -> Result<Option<ServerConfig>, TlsError> {
+    fn load_if_changed(&self) -> Result<Option<Loaded>, TlsError> {
         let files =
             PemFiles { certificate: read_pem_file(&self.chain)?, key: read_pem_file(&self.key)? };
         let mut last_contents = self.last_contents.lock();
@@ -98,7 +105,7 @@ impl ServerCertificate {
         }
         // Store the contents first, so that invalid files are reported only once.
         *last_contents = files;
-        build_server_config(&self.chain, &self.key, &last_contents).map(Some)
+        load(&self.chain, &self.key, &last_contents).map(Some)
     }
 
     /// Checks the files periodically until `stop` is cancelled.
@@ -113,7 +120,12 @@ impl ServerCertificate {
 
     /// Returns the configuration for the next handshake.
     pub(crate) fn config(&self) -> Arc<ServerConfig> {
-        Arc::clone(&self.config.read())
+        Arc::clone(&self.loaded.read().config)
+    }
+
+    /// Returns when the first certificate of the chain in use expires, if any can be parsed.
+    pub fn expires_at(&self) -> Option<Timestamp> {
+        self.loaded.read().expires_at
     }
 }
 
@@ -125,11 +137,7 @@ pub(crate) fn read_pem_file(path: &Path) -> Result<Vec<u8>, TlsError> {
     Ok(text)
 }
 
-fn build_server_config(
-    certificate: &Path,
-    key: &Path,
-    files: &PemFiles,
-) -> Result<ServerConfig, TlsError> {
+fn load(certificate: &Path, key: &Path, files: &PemFiles) -> Result<Loaded, TlsError> {
     let missing =
         |path: &Path, item| TlsError::MissingPem { path: path.display().to_string(), item };
     let parsed: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&files.certificate).collect();
@@ -139,6 +147,9 @@ fn build_server_config(
     };
     let secret =
         PrivateKeyDer::from_pem_slice(&files.key).map_err(|_| missing(key, "private key"))?;
+    let parsed = chain.iter().filter_map(|der| x509_parser::parse_x509_certificate(der).ok());
+    let seconds = parsed.map(|(_, certificate)| certificate.validity().not_after.timestamp());
+    let expires_at = seconds.min().map(Timestamp::from_secs);
 
     let mut server_config = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
         .with_safe_default_protocol_versions()
@@ -149,5 +160,5 @@ fn build_server_config(
             cause,
         })?;
     server_config.alpn_protocols = vec![b"http/1.1".to_vec()];
-    Ok(server_config)
+    Ok(Loaded { config: Arc::new(server_config), expires_at })
 }

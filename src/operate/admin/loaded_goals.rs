@@ -33,7 +33,7 @@ pub(crate) fn find_goal<'a>(
     definitions.goals.get(name).ok_or_else(|| {
         if let Some(error) = parse_error(definitions, name) {
             return AdminError::refused(format!("goal {name} cannot run: {error}"))
-                .hint("see docs/runbook/GOAL_INVALID.md");
+                .hint("see docs/runbook/GOAL_BROKEN.md");
         }
         let known: Vec<_> = definitions.goals.keys().cloned().collect();
         goal_not_found(name, &known)
@@ -86,6 +86,18 @@ pub(crate) fn goals_with_step(admin: &Admin, step: Step) -> Vec<String> {
     let goals = definitions.goals.values();
     goals
         .filter(|goal| goal.repair.as_deref().is_some_and(has_step))
+        .map(|goal| goal.name.clone())
+        .collect()
+}
+
+/// Returns the names of the goals whose findings raise a warning now.
+pub(crate) fn warning_goals(admin: &Admin) -> Vec<String> {
+    let definitions = admin.definitions.current();
+    let now = trued_runtime::clock::now();
+    definitions
+        .goals
+        .values()
+        .filter(|goal| goal.warns(now))
         .map(|goal| goal.name.clone())
         .collect()
 }

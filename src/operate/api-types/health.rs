@@ -23,6 +23,7 @@ trued_model::keyword_enum!(
     HealthCode, "health code" {
         DatabaseDown = "DATABASE_DOWN",
         RoutersDown = "ROUTERS_DOWN",
+        CertificateExpiring = "CERTIFICATE_EXPIRING",
         NoReplica = "NO_REPLICA",
         RepositoryUnavailable = "REPOSITORY_UNAVAILABLE",
         RepositoryReadOnly = "REPOSITORY_READ_ONLY",
@@ -38,23 +39,18 @@ trued_model::keyword_enum!(
         ComponentDown = "COMPONENT_DOWN",
         LfsStoreDown = "LFS_STORE_DOWN",
         BackupStoreDown = "BACKUP_STORE_DOWN",
-        BackupStoreReplaced = "BACKUP_STORE_REPLACED",
+        BackupsBehind = "BACKUPS_BEHIND",
         RecoveryKeyMissing = "RECOVERY_KEY_MISSING",
+        DatabaseUnsafe = "DATABASE_UNSAFE",
         RequestsFailing = "REQUESTS_FAILING",
         Saturated = "SATURATED",
         UnknownRepository = "UNKNOWN_REPOSITORY",
-        RepositoryStuck = "REPOSITORY_STUCK",
-        RepairFailing = "REPAIR_FAILING",
         KeysOutdated = "KEYS_OUTDATED",
-        GoalNoData = "GOAL_NO_DATA",
-        GoalStale = "GOAL_STALE",
-        GoalInvalid = "GOAL_INVALID",
-        GoalsPending = "GOALS_PENDING",
+        GoalBroken = "GOAL_BROKEN",
         GoalsUnconfirmed = "GOALS_UNCONFIRMED",
         HealingPaused = "HEALING_PAUSED",
         BreakerOpen = "BREAKER_OPEN",
         BacklogStalled = "BACKLOG_STALLED",
-        DrainStalled = "DRAIN_STALLED",
         DiskNearlyFull = "DISK_NEARLY_FULL",
         HeadroomLow = "HEADROOM_LOW",
         RedisDown = "REDIS_DOWN",
@@ -72,6 +68,18 @@ pub struct CodeProperties {
 impl HealthCode {
     pub fn parse_ignoring_case(name: &str) -> Option<Self> {
         name.to_ascii_uppercase().parse().ok()
+    }
+
+    /// Returns the code that covers what a code of 0.1 reported, if that one is retired.
+    pub fn replacing(retired: &str) -> Option<Self> {
+        match retired.to_ascii_uppercase().as_str() {
+            "GOAL_NO_DATA" | "GOAL_STALE" | "GOAL_INVALID" | "GOALS_PENDING" => {
+                Some(Self::GoalBroken)
+            }
+            "REPOSITORY_STUCK" | "REPAIR_FAILING" | "DRAIN_STALLED" => Some(Self::BacklogStalled),
+            "BACKUP_STORE_REPLACED" => Some(Self::BackupsBehind),
+            _ => None,
+        }
     }
 
     pub const fn properties(self) -> CodeProperties {
@@ -96,22 +104,18 @@ impl HealthCode {
             | Self::ComponentDown
             | Self::LfsStoreDown
             | Self::BackupStoreDown
-            | Self::BackupStoreReplaced
+            | Self::BackupsBehind
+            | Self::CertificateExpiring
+            | Self::DatabaseUnsafe
             | Self::RecoveryKeyMissing
             | Self::RequestsFailing
             | Self::Saturated
             | Self::UnknownRepository
-            | Self::RepositoryStuck
-            | Self::RepairFailing
             | Self::KeysOutdated
-            | Self::GoalNoData
-            | Self::GoalStale
-            | Self::GoalInvalid
-            | Self::GoalsPending
+            | Self::GoalBroken
             | Self::GoalsUnconfirmed
             | Self::BreakerOpen
             | Self::BacklogStalled
-            | Self::DrainStalled
             | Self::DiskNearlyFull
             | Self::HeadroomLow
             | Self::RedisDown => CodeProperties { is_error: false, can_be_muted: true },
@@ -124,7 +128,7 @@ impl HealthCode {
 pub struct HealthReport {
     /// `HEALTH_OK`, `HEALTH_WARN` or `HEALTH_ERR`.
     pub level: HealthLevel,
-    /// Raised codes, such as `GOAL_STALE`. Codes are stable.
+    /// Raised codes, such as `GOAL_BROKEN`. Codes are stable.
     pub codes: Vec<String>,
     /// The raised codes with messages and hints.
     #[serde(default)]

@@ -3,12 +3,13 @@
 use crate::operation::operations;
 use crate::{
     CapacitySummary, ComponentStatus, DrainSummary, FileserverSummary, GoalForecast, GoalPause,
-    HealthReport, RoleCount, TrafficSummary,
+    HealthReport, RoleCount, TrafficSummary, mutes,
 };
 use serde::{Deserialize, Serialize};
 use trued_db::report::rows::RepositoryCounts;
 use trued_model::exception::Exception;
 use trued_model::goal::{GoalState, Severity};
+use trued_model::humanize::format_list;
 use trued_model::{Millis, Timestamp};
 use utoipa::ToSchema;
 
@@ -73,12 +74,40 @@ pub struct FleetStatus {
     pub backpressure: Option<BackpressureStatus>,
     /// Health level and raised codes.
     pub health: HealthReport,
+    /// The first 100 owners whose writes a storage limit refuses. This is policy, not health.
+    #[serde(default)]
+    pub refused_owners: Vec<String>,
     /// The exceptions in force.
     #[serde(default)]
     pub exceptions: Vec<Exception>,
     /// Warnings about the setup.
     #[serde(default)]
     pub notes: Vec<String>,
+}
+
+impl FleetStatus {
+    /// Whether the goal is unmet, and that raises a warning which is not muted.
+    pub fn warns_of(&self, goal: &GoalSummary) -> bool {
+        let warning = mutes::goal_mute_name(&goal.name);
+        let is_muted = self.health.muted.iter().any(|mute| mute.code == warning);
+        goal.state == GoalState::Unmet && goal.warns && !is_muted
+    }
+
+    /// Describes the causes of a warning that raise no health code.
+    pub fn causes_without_code(&self) -> Vec<String> {
+        const MAX_NAMES: usize = 3;
+        let goals = |label: &str, selects: &dyn Fn(&&GoalSummary) -> bool| {
+            let selected = self.goals.iter().filter(selects);
+            let names: Vec<_> = selected.map(|goal| goal.name.as_str()).collect();
+            (!names.is_empty()).then(|| format!("{label}: {}", format_list(&names, MAX_NAMES)))
+        };
+        let causes = [
+            goals("unmet goals", &|goal| self.warns_of(goal)),
+            goals("unknown goals", &|goal| goal.state == GoalState::Unknown),
+            self.repositories.is_none().then(|| "repositories are not counted yet".to_owned()),
+        ];
+        causes.into_iter().flatten().collect()
+    }
 }
 
 /// Automatic throttling of dispatch and evaluation while the database is slow.
@@ -166,6 +195,9 @@ pub struct GoalSummary {
     pub error: Option<String>,
     /// The goal's severity. It is `routine` while the findings wait for a window.
     pub severity: Option<Severity>,
+    /// Whether its findings raise a warning, unless that is muted.
+    #[serde(default)]
+    pub warns: bool,
     /// The goal's pause, which blocks its repairs, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub paused: Option<GoalPause>,

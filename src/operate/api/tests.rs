@@ -333,6 +333,7 @@ fn status(name: &str, number: u8) -> AgentStatus {
         git_version: "2".into(),
         disk_state: trued_model::fleet::DiskState::Ok,
         inventory_generation: 1,
+        replicas: None,
         inventory_complete: true,
         first_scan_percent: 100,
         catching_up: false,
@@ -399,8 +400,8 @@ async fn responses_have_exactly_the_documented_fields() {
     );
     let (_, status) = fixture.send("GET", "/api/v1/status", None).await;
     let all = "backlog backpressure breakers capacity components drains exceptions fileservers \
-               fleet_id forecasts goals health notes repositories revision revision_is_new roles \
-               traffic";
+               fleet_id forecasts goals health notes refused_owners repositories revision \
+               revision_is_new roles traffic";
     assert_eq!(keys(&status), all);
     let backlog = "held oldest_seconds ready routine running stuck total waiting";
     assert_eq!(keys(&status["backlog"]), backlog);
@@ -539,7 +540,9 @@ async fn adds_component_once_by_public_key() {
     assert_eq!(components::list(&fixture.api.admin.db).await.unwrap().len(), 1);
     let (_, status) = fixture.send("GET", "/api/v1/status", None).await;
     assert_eq!(status["components"][0]["down"], true, "it never started: {status}");
-    heartbeats::record(&fixture.api.admin.db, "w-1", heartbeats::Heartbeat::First).await.unwrap();
+    heartbeats::record(&fixture.api.admin.db, "w-1", heartbeats::Heartbeat::First, None)
+        .await
+        .unwrap();
     assert_eq!(
         fixture.send("POST", "/api/v1/components", payload(6)).await.0,
         StatusCode::CONFLICT

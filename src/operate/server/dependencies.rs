@@ -13,6 +13,7 @@ use trued_notify::{RedisTransport, SendBuffer, TransportStatus};
 use trued_object_store::Store;
 use trued_runtime::recovery_key::RecoveryKeys;
 use trued_runtime::shutdown::Shutdown;
+use trued_runtime::tls::ServerCertificate;
 
 use crate::{ServerError, recovery_key};
 
@@ -24,6 +25,8 @@ pub(crate) struct Dependencies {
     pub redis: Option<SendBuffer>,
     /// The key file, and the keys that were last read from it.
     pub recovery_keys: Option<(PathBuf, RecoveryKeys)>,
+    /// The certificate that it serves to clients.
+    pub certificate: Option<Arc<ServerCertificate>>,
 }
 
 impl Dependencies {

@@ -73,7 +73,8 @@ impl Heartbeat {
         let id = &self.component.id;
         let errors = self.dependencies.refresh(&self.db, id).await?;
         dependency_errors::record(&self.db, &errors).await?;
-        heartbeats::record(&self.db, id, kind).await
+        let expiry = self.dependencies.certificate.as_ref().and_then(|served| served.expires_at());
+        heartbeats::record(&self.db, id, kind, expiry).await
     }
 
     /// Completes a pending rotation to the component's key. Fails if the key is no longer trusted.

@@ -231,11 +231,13 @@ async fn router(
     let redis = redis_transport(&config, &fleet.fleet_id, &rng)?;
     let send_buffer = redis.as_ref().map(|redis| redis.send_buffer().clone());
     start_redis_sender(redis.as_ref(), shutdown);
+    let certificate = router::certificate(&config)?;
     let dependencies = Dependencies {
         lfs_store,
         backup_store: None,
         redis: send_buffer.clone(),
         recovery_keys: None,
+        certificate: certificate.clone(),
     };
     let component = credentials.component.clone();
     Heartbeat { db: db.clone(), component, clock: clock.clone(), dependencies }.start(shutdown);
@@ -254,6 +256,7 @@ async fn router(
         registry: Registry::default(),
         clock: &clock,
         lfs,
+        certificate,
         placement: Arc::new(placement),
     };
     let listeners = RouterListeners { http: listener, ssh, metrics: metrics_listener };

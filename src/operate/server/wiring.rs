@@ -27,6 +27,7 @@ use trued_runtime::random;
 use trued_runtime::recovery_key::RecoveryKeys;
 use trued_runtime::shutdown::Shutdown;
 use trued_runtime::telemetry::metrics::Registry;
+use trued_runtime::tls::ServerCertificate;
 
 use crate::dependencies::{Dependencies, monitor_store, redis_transport, start_redis_sender};
 use crate::heartbeat::{Heartbeat, database_clock};
@@ -110,6 +111,7 @@ impl ProcessContext {
         shutdown: &Shutdown,
         credentials: &Credentials,
         backup_store: Option<Store>,
+        certificate: Option<Arc<ServerCertificate>>,
     ) {
         let key_file = recovery_key::path(&self.config).to_owned();
         let uses_key = credentials.component.role != Role::Router;
@@ -118,6 +120,7 @@ impl ProcessContext {
             backup_store,
             redis: self.send_buffer(),
             recovery_keys: uses_key.then(|| (key_file, self.recovery_keys.clone())),
+            certificate,
         };
         let heartbeat = Heartbeat {
             db: self.db.clone(),

@@ -32,10 +32,8 @@ files!(
     "changes-finish",
     "disks-balance",
     "events-delivered",
-    "factors-suffice",
     "fileservers-evacuate",
     "forbidden-copies-purged",
-    "goals-evaluate",
     "headroom-remains",
     "inventory-matches",
     "last-replicas-safe",
@@ -52,7 +50,6 @@ files!(
     "racks-differ",
     "removals-evacuate",
     "removals-finish",
-    "repairs-progress",
     "replicas-exist",
     "replicas-match",
     "replicas-not-excess",
@@ -64,6 +61,22 @@ files!(
     "unreachable-purged",
     "zones-differ",
 );
+
+/// The goals of 0.1 that only repeated a health code, each with that code.
+pub const RETIRED: [(&str, &str); 3] = [
+    ("factors-suffice", "REPOSITORY_DEGRADED"),
+    ("goals-evaluate", "GOAL_BROKEN"),
+    ("repairs-progress", "BACKLOG_STALLED"),
+];
+
+/// Says what has replaced the goal, if it is retired.
+pub fn retirement(goal: &str) -> Option<String> {
+    let (_, code) = RETIRED.iter().find(|(name, _)| *name == goal)?;
+    Some(format!(
+        "the built-in goal {goal} is retired; the health code {code} reports the same, and \
+         webhooks get it in the event `health`"
+    ))
+}
 
 /// Whether this binary ships a goal of this name.
 pub fn contains(goal: &str) -> bool {

@@ -153,6 +153,13 @@ impl Goal {
         }
     }
 
+    /// Whether findings make health warn at a time. Those of other goals are only shown beside it.
+    pub fn warns(&self, now: Timestamp) -> bool {
+        let severity = self.severity_at(now);
+        // A goal with a health code warns through that code, which has its own mute.
+        severity == Severity::High || (self.is_strict && !severity.is_health_code())
+    }
+
     /// Whether the query names a table, view or column.
     pub fn reads(&self, name: &str) -> bool {
         self.query.words.iter().any(|word| word == name)

@@ -1,6 +1,7 @@
 //! Stores revisions: an operator's reviewed change, or the built-in files of a new version.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use trued_db::reconcile::goals::GoalRegistration;
 use trued_db::reconcile::recovery_hold;
@@ -8,11 +9,13 @@ use trued_db::reconcile::revisions::{self, NewRevision};
 use trued_db::{Database, DatabaseError};
 use trued_goals::file::digest;
 use trued_goals::overrides::effective_digest;
+use trued_goals::{Goal, builtin};
+use trued_model::goal::Severity;
 use trued_model::revision::{DefinitionFiles, POLICY_FILE, Revision, RevisionFiles};
 use trued_model::version::is_newer;
 
 use crate::files::{
-    builtin_files, by_name, effective_files, goal_files, storage_errors, summarize,
+    DefinitionName, builtin_files, by_name, effective_files, goal_files, storage_errors, summarize,
 };
 use crate::{Definitions, Proposal, sql_engine};
 
@@ -245,6 +248,7 @@ pub(crate) async fn replace_builtins(
         let current = Definitions::parse(base, old, engine);
         let proposed = Definitions::parse(base + 1, files, engine);
         warnings.extend(proposed.errors.values().cloned());
+        warnings.extend(changes_to_health(&current, &proposed));
         let mut new =
             new_revision(db, &current, &proposed, Author { actor: "trued", reason: &reason });
         new.builtin_version = Some(version.to_owned());
@@ -259,6 +263,27 @@ pub(crate) async fn replace_builtins(
         "cannot store the built-in goals while other revisions are being applied; try again"
             .to_owned(),
     ))
+}
+
+/// Names the goals that stop warning, if `before` has the built-in files of 0.1.
+fn changes_to_health(before: &Definitions, after: &Definitions) -> Vec<String> {
+    let shipped = by_name(&before.files.builtin);
+    let retired = builtin::RETIRED.iter().map(|(goal, _)| *goal);
+    let retired = retired.filter(|goal| shipped.contains_key(&DefinitionName::Goal(goal)));
+    let mut warnings: Vec<_> = retired.filter_map(builtin::retirement).collect();
+    if warnings.is_empty() {
+        return warnings;
+    }
+    let stops_warning = |goal: &&Arc<Goal>| {
+        [Severity::Low, Severity::Normal].contains(&goal.severity) && !goal.is_strict
+    };
+    let goals = after.goals.values().filter(stops_warning);
+    let names: Vec<_> = goals.map(|goal| goal.name.as_str()).collect();
+    warnings.push(format!(
+        "findings of these goals no longer cause HEALTH_WARN, unless you set `severity: high`: {}",
+        names.join(", ")
+    ));
+    warnings
 }
 
 /// Warns of each updated built-in definition that has no effect because the operator overrides it.

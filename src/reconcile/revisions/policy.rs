@@ -189,6 +189,10 @@ impl Definitions {
         }
         if let Some((DefinitionName::Goal(name), field)) = owner_of(key) {
             let Some(goal) = self.goals.get_mut(name) else {
+                // An error would stop the goals that delete, after every upgrade from 0.1.
+                if trued_goals::builtin::retirement(name).is_some() {
+                    return Ok(());
+                }
                 let near = did_you_mean(name, self.goals.keys().map(String::as_str));
                 return Err(format!("unknown goal \"{name}\"{near}"));
             };

@@ -240,6 +240,28 @@ async fn other_builtins_are_outdated_until_replaced() {
 }
 
 #[tokio::test]
+async fn upgrade_names_the_goals_that_stop_warning_and_tolerates_policy_for_retired_ones() {
+    for fleet in fleets().await {
+        let mut builtin = builtin_files();
+        builtin.insert("goals/goals-evaluate.sql".to_owned(), goal("", ONE_ROW));
+        let operator = files(&[
+            ("policy.toml", "goals.goals-evaluate.timeout = \"9s\"\n"),
+            ("goals/quiet.sql", &goal("", ONE_ROW)),
+            ("goals/loud.sql", &goal("-- severity: high\n", ONE_ROW)),
+        ]);
+        testing::install_files(fleet.db(), RevisionFiles { builtin, operator }).await;
+
+        let warnings = store_builtins(fleet.db()).await.unwrap().warnings;
+        let [retired, silenced] = &warnings[..] else { panic!("{warnings:?}") };
+        assert!(retired.contains("goals-evaluate is retired"), "{retired}");
+        assert!(silenced.contains("quiet") && !silenced.contains("loud"), "{silenced}");
+        let current = fleet.active.refresh().await.unwrap();
+        assert!(current.errors.is_empty(), "{:?}", current.errors);
+        fleet.scratch.close().await;
+    }
+}
+
+#[tokio::test]
 async fn upgrade_changes_builtins_and_keeps_operator_files() {
     for fleet in fleets().await {
         let mut builtin = builtin_files();

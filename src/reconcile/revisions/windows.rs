@@ -45,7 +45,7 @@ mod tests {
     fn warns_of_a_window_that_is_risky_or_has_no_effect() {
         let with_window = |name: &str| warning_with(name, "window", NIGHT);
         assert!(with_window("replicas-suffice").unwrap().contains("restores redundancy"));
-        assert!(with_window("repairs-progress").unwrap().contains("has no effect"));
+        assert!(with_window("agents-current").unwrap().contains("has no effect"));
         assert_eq!(with_window("replicas-packed"), None);
         assert_eq!(with_window("disks-balance"), None);
     }
@@ -55,6 +55,6 @@ mod tests {
         let message = warning_with("replicas-packed", "schedule", "0 */2 1-4 * * *").unwrap();
         assert!(message.contains("set a window"), "{message}");
         assert_eq!(warning_with("replicas-packed", "schedule", "0 0 3 * * *"), None);
-        assert_eq!(warning_with("repairs-progress", "schedule", "0 */2 1-4 * * *"), None);
+        assert_eq!(warning_with("agents-current", "schedule", "0 */2 1-4 * * *"), None);
     }
 }

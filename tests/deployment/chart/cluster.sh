@@ -83,7 +83,7 @@ start_database() {
     "${as_postgres[@]}" "$1/initdb" --no-sync --auth trust "$data" >/dev/null
     install -o postgres -m 600 "$cluster/tls.key" "$cluster/tls.crt" "$data"
     echo "hostssl all all $host/24 scram-sha-256" >>"$data/pg_hba.conf"
-    daemon "${as_postgres[@]}" "$1/postgres" -D "$data" -k "$data" -h "$host" -N 300 -c fsync=off \
+    daemon "${as_postgres[@]}" "$1/postgres" -D "$data" -k "$data" -h "$host" -N 300 \
         -c shared_memory_type=mmap -c dynamic_shared_memory_type=mmap \
         -c ssl=on -c ssl_cert_file=tls.crt -c ssl_key_file=tls.key
     wait_until "PostgreSQL is ready" "$1/pg_isready" --host "$data"

@@ -5,7 +5,11 @@
 
 use std::time::Duration;
 
+use tokio::time::Instant;
 use trued_model::Timestamp;
+
+/// Longer than the default interval between evaluations, which are an idle fleet's only inserts.
+const DISK_FULL_FOR: Duration = Duration::from_mins(3);
 
 /// Result of the latest database health probe.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -13,8 +17,12 @@ pub struct DatabaseHealth {
     pub state: DatabaseState,
     /// Replication lag of the slowest standby.
     pub replication_lag: Duration,
-    /// Warnings about settings that endanger acknowledged writes or prevent monitoring.
-    pub warnings: Vec<String>,
+    /// The settings that endanger acknowledged writes.
+    pub risks: Vec<String>,
+    /// What prevents monitoring.
+    pub note: Option<&'static str>,
+    /// When a statement last failed for lack of disk space.
+    pub(super) disk_full_at: Option<Instant>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -53,7 +61,9 @@ impl Default for DatabaseHealth {
         Self {
             state: DatabaseState::Available,
             replication_lag: Duration::ZERO,
-            warnings: Vec::new(),
+            risks: Vec::new(),
+            note: None,
+            disk_full_at: None,
         }
     }
 }
@@ -79,6 +89,13 @@ impl DatabaseHealth {
         }
     }
 
+    /// Describes a full disk of PostgreSQL. That is no [problem](Self::problem), because writes to
+    /// pages that have room still succeed, and must be tried.
+    pub fn disk_problem(&self) -> Option<&'static str> {
+        let is_full = self.disk_full_at.is_some_and(|at| at.elapsed() < DISK_FULL_FOR);
+        is_full.then_some("the database's disk is full")
+    }
+
     pub const fn is_down(&self) -> bool {
         matches!(self.state, DatabaseState::Down { .. })
     }
@@ -101,17 +118,19 @@ pub struct DurabilitySettings {
     pub can_read_lag: bool,
 }
 
+impl DurabilitySettings {
+    pub fn note(&self) -> Option<&'static str> {
+        (self.standbys > 0 && !self.can_read_lag).then_some(
+            "cannot read PostgreSQL replication lag, so backpressure.max_replication_lag has no \
+             effect: GRANT pg_read_all_stats TO the role of database.url",
+        )
+    }
+}
+
 /// Returns warnings about settings that endanger acknowledged writes. `servers` is the number of
 /// failover addresses in the URL.
 pub fn durability_warnings(settings: &DurabilitySettings, servers: usize) -> Vec<String> {
     let mut warnings = Vec::new();
-    if settings.standbys > 0 && !settings.can_read_lag {
-        warnings.push(
-            "cannot read PostgreSQL replication lag, so backpressure.max_replication_lag has no \
-             effect: GRANT pg_read_all_stats TO the role of database.url"
-                .to_owned(),
-        );
-    }
     if !settings.fsync || !settings.full_page_writes {
         let name = if settings.fsync { "full_page_writes" } else { "fsync" };
         warnings.push(format!(
@@ -217,15 +236,10 @@ mod tests {
     #[test]
     fn warns_when_replication_lag_is_unreadable() {
         let unprivileged = DurabilitySettings { can_read_lag: false, ..safe() };
-        let warnings = durability_warnings(&unprivileged, 2);
-        assert!(
-            warnings.len() == 1 && warnings[0].contains("GRANT pg_read_all_stats"),
-            "{warnings:?}"
-        );
-        assert!(
-            durability_warnings(&DurabilitySettings { standbys: 0, ..unprivileged }, 1).is_empty(),
-            "there is no lag without standbys"
-        );
+        assert!(unprivileged.note().unwrap().contains("GRANT pg_read_all_stats"));
+        assert!(durability_warnings(&unprivileged, 2).is_empty(), "no commit is at risk");
+        let alone = DurabilitySettings { standbys: 0, ..unprivileged };
+        assert_eq!(alone.note(), None, "there is no lag without standbys");
     }
 
     #[test]

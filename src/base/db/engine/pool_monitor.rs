@@ -301,7 +301,8 @@ async fn read_settings(
     let SettingsRow { durability, lag_ms } = row;
     let warnings = durability_warnings(&durability, server.addresses().len());
     server.record_probe(outcome, |health| {
-        health.warnings = warnings;
+        health.risks = warnings;
+        health.note = durability.note();
         health.replication_lag = lag_ms.to_duration();
     });
 }
@@ -332,6 +333,18 @@ mod tests {
         assert!(!standby_waits.update(vec![(2, 50)], at(12)));
         assert!(standby_waits.update(vec![(2, 50), (3, 60)], at(13)));
         assert!(!standby_waits.update(Vec::new(), at(14)), "the standby has returned");
+    }
+
+    #[tokio::test]
+    async fn statement_that_finds_the_disk_full_is_remembered() {
+        let Some(scratch) = postgres().await else { return };
+        let db = scratch.database();
+        assert_eq!(db.health().disk_problem(), None);
+        let fail = "DO 'BEGIN RAISE disk_full; END'";
+        assert!(crate::testing::query(db, fail).execute().await.unwrap_err().is_disk_full());
+        assert_eq!(db.health().disk_problem(), Some("the database's disk is full"));
+        assert_eq!(db.health().problem(), None, "other writes are still tried");
+        scratch.close().await;
     }
 
     // Simulates a password change after all pooled connections have idled out.

@@ -26,7 +26,7 @@ use super::timeouts::{self, CONNECTION_TIMEOUT};
 use crate::engine::address;
 use crate::engine::postgres_transaction::PostgresTransaction;
 use crate::engine::spare_connections::SpareConnections;
-use crate::error::{SqlContext, is_connection_lost};
+use crate::error::{SqlContext, is_connection_lost, is_disk_full};
 use crate::{DatabaseError, Result};
 
 /// Maximum number of pooled connections per process.
@@ -358,6 +358,10 @@ impl PoolHandle {
 
         if result.as_ref().is_err_and(is_auth_failure) {
             self.server.inner.auth_failed.store(true, Ordering::Relaxed);
+        }
+        if result.as_ref().is_err_and(is_disk_full) {
+            let now = Some(tokio::time::Instant::now());
+            self.server.inner.health.send_modify(|health| health.disk_full_at = now);
         }
         if result.as_ref().is_err_and(is_connection_lost) {
             // Connections usually fail together, so make later callers ping theirs first.

@@ -37,8 +37,7 @@ pub use adopt::{
     pending_adoption, repositories_ahead_of_database, request_adoption,
 };
 pub use history::{
-    CommandFilter, FleetLogFilter, LogFilter, PushRecord, RecentPushCounts, read, recent_counts,
-    search_fleet_log, search_log,
+    CommandFilter, FleetLogFilter, LogFilter, PushRecord, read, search_fleet_log, search_log,
 };
 pub use recovery::{ClaimedPush, OwnPush, close_recovered, mark_undecided, take_over};
 pub use state::{BlockingPush, PushBlockers, PushState, WriteLock, blockers, replicas, state};

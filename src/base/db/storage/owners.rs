@@ -112,3 +112,18 @@ pub async fn fastest_growing(db: &Database, limit: i64) -> Result<Vec<(String, B
          LIMIT $1";
     db.read(sql).bind(limit).fetch_all().await
 }
+
+/// Returns the first 100 owners whose growth a storage limit refuses.
+pub async fn refused(db: &Database) -> Result<Vec<String>> {
+    db.read(
+        r"/* owners::refused */
+          SELECT DISTINCT substr(n.subject, 7) AS owner
+            FROM storage_limits l
+           CROSS JOIN findings n
+           WHERE n.goal = l.goal AND n.subject LIKE 'owner:%'
+           ORDER BY owner
+           LIMIT 100",
+    )
+    .scalars()
+    .await
+}

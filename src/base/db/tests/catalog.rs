@@ -47,6 +47,7 @@ fn status(root: &str) -> AgentStatus {
         git_version: "2.39.5".to_owned(),
         disk_state: trued_model::fleet::DiskState::Ok,
         inventory_generation: 8,
+        replicas: None,
         inventory_complete: true,
         first_scan_percent: 100,
         catching_up: false,
@@ -178,7 +179,7 @@ on_each_engine! {
         components::add(db, &component("B", 2)).await.unwrap();
         components::add(db, &component("b", 1)).await.expect("adding is idempotent");
         rejection(components::add(db, &component("b", 2)).await);
-        heartbeats::record(db, "b", heartbeats::Heartbeat::First).await.unwrap();
+        heartbeats::record(db, "b", heartbeats::Heartbeat::First, None).await.unwrap();
         assert_eq!(
             query_i64(db, "SELECT count(*) FROM components WHERE started_at IS NOT NULL").await,
             1
@@ -203,7 +204,7 @@ on_each_engine! {
         ] {
             components::add(db, &Component { role, ..component(id, byte) }).await.unwrap();
         }
-        heartbeats::record(db, "w-1", heartbeats::Heartbeat::Later).await.unwrap();
+        heartbeats::record(db, "w-1", heartbeats::Heartbeat::Later, None).await.unwrap();
         components::revoke(db, "w-2").await.unwrap();
         let components = heartbeats::list(db).await.unwrap();
         let summary: Vec<_> = components
@@ -221,7 +222,7 @@ on_each_engine! {
         let errors =
             dependency_errors::DependencyErrors { backup_store: Some("gone".into()), ..none.clone() };
         dependency_errors::record(db, &errors).await.unwrap();
-        heartbeats::record(db, "w", heartbeats::Heartbeat::First).await.unwrap();
+        heartbeats::record(db, "w", heartbeats::Heartbeat::First, None).await.unwrap();
         assert_eq!(dependency_errors::since(db, Timestamp::EPOCH).await.unwrap(), [errors]);
         assert_eq!(dependency_errors::since(db, Timestamp::MAX).await.unwrap(), []);
         dependency_errors::record(db, &none).await.unwrap();
@@ -234,7 +235,7 @@ on_each_engine! {
         components::enroll(db, &worker(2)).await.expect("unused credentials are replaced");
         assert_eq!(components::list(db).await.unwrap(), [worker(2)]);
         rejection(components::enroll(db, &component("w", 3)).await);
-        heartbeats::record(db, "w", heartbeats::Heartbeat::First).await.unwrap();
+        heartbeats::record(db, "w", heartbeats::Heartbeat::First, None).await.unwrap();
         rejection(components::enroll(db, &worker(3)).await);
         let place = at("rack1", "https://a");
         let id = crate::topology::fileservers::enroll(db, "fs1", place, &component("fs1", 1)).await.unwrap();

@@ -741,29 +741,6 @@ on_each_engine! {
         assert!(pushes::blockers(db, id).await.unwrap().open_push.is_none());
     }
 
-    async fn recent_pushes_are_counted_with_aborts(db) {
-        let on = fileservers(db, 3).await;
-        let id = repository(db, "r", 3, &on).await.id;
-        let open = opened(db, id, 1, &on).await;
-        assert!(pushes::abort(db, closing(id, &open), &[]).await.unwrap());
-        let open = opened(db, id, 1, &on).await;
-        assert!(
-            pushes::commit(db, closing(id, &open), &test_checksum(1), &on, ByteSize::ZERO)
-                .await
-                .unwrap()
-        );
-        opened(db, id, 2, &on).await;
-        let all = pushes::recent_counts(db, Timestamp::EPOCH).await.unwrap();
-        assert_eq!(
-            all,
-            pushes::RecentPushCounts { closed: 2, aborted: 1 },
-            "open pushes are not counted"
-        );
-        execute(db, "UPDATE pushes SET closed_at = 100 WHERE state = 'aborted'").await;
-        let later = pushes::recent_counts(db, Timestamp::from_millis(100)).await.unwrap();
-        assert_eq!(later, pushes::RecentPushCounts { closed: 1, aborted: 0 });
-    }
-
     async fn only_closed_pushes_expire(db) {
         let on = fileservers(db, 3).await;
         let id = repository(db, "r", 3, &on).await.id;

@@ -189,6 +189,12 @@ impl Deferral {
         )
     }
 
+    /// Returns the placement rules that exclude some destinations, if no other is left.
+    pub fn excluding_rules(&self) -> impl Iterator<Item = &str> {
+        let causes = if let Self::NoDestination { causes } = self { &causes[..] } else { &[] };
+        causes.iter().filter_map(|(cause, _)| cause.strip_prefix("excluded by goal "))
+    }
+
     /// Returns the number of possible destinations if every one of them already has a replica.
     pub fn occupied_fileservers(&self) -> Option<u32> {
         let Self::NoDestination { causes } = self else { return None };

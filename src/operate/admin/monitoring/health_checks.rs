@@ -1,6 +1,10 @@
 //! Health checks. Each raises a code with a message and a hint. The checks are pure; only their
 //! inputs come from the database.
 //!
+//! Health answers four questions: are clients served, is the data on the disks, could it be
+//! recovered, and can the fleet still heal? The findings of a goal are policy, which is shown
+//! beside health; see [`Goal::warns`](trued_goals::Goal::warns).
+//!
 //! `status`, `/healthz` and the metrics share these checks, so they always agree. Codes are stable,
 //! and each has a page in `docs/runbook/`.
 
@@ -14,7 +18,6 @@ use trued_api_types::{
 use trued_db::access::component_status::dependency_errors::DependencyErrors;
 use trued_db::report::BacklogCounts;
 use trued_db::report::rows::RepositoryCounts;
-use trued_db::serving::pushes::RecentPushCounts;
 use trued_db::topology::drains::Drain;
 use trued_model::circuit_breaker::CircuitBreaker;
 use trued_model::exception::Exception;
@@ -37,9 +40,6 @@ mod service;
 
 pub use dependencies::MISSING_KEY_HINT;
 
-/// Window over which push failures are counted.
-pub const PUSH_FAILURE_WINDOW: Duration = Duration::from_mins(10);
-
 /// How long `SATURATED` stays raised after a component last reported saturation.
 pub const SATURATION_WINDOW: Duration = Duration::from_mins(4);
 
@@ -58,6 +58,8 @@ pub struct HealthInputs<'a> {
     pub goals: &'a [GoalStatus],
     /// Health code of each goal that declares one.
     pub severities: &'a BTreeMap<String, Severity>,
+    /// The goals whose findings raise a warning.
+    pub warning_goals: &'a [String],
     pub backlog: &'a BacklogCounts,
     /// Repositories by availability, if known.
     pub repositories: Option<&'a RepositoryCounts>,
@@ -90,8 +92,8 @@ pub struct HealthInputs<'a> {
     pub confining_rules: &'a [String],
     /// The owners that have recently grown most, and by how much.
     pub growing_owners: &'a [(String, ByteSize)],
-    /// Push outcomes during the last [`PUSH_FAILURE_WINDOW`].
-    pub recent_pushes: RecentPushCounts,
+    /// When the TLS certificate of each running component expires, the earliest first.
+    pub certificates: &'a [(String, Timestamp)],
     /// What routers reported as failing during the last [`FAILURE_REPORT_WINDOW`].
     pub failures: &'a [String],
     /// `(component, limit)` pairs reported during the last [`SATURATION_WINDOW`].
@@ -108,12 +110,16 @@ pub struct HealthInputs<'a> {
     pub unapplied_edit: Option<&'a UnappliedEdit>,
     /// Database error, if any.
     pub database_error: Option<&'a str>,
+    /// Why the database can lose a commit.
+    pub database_risks: &'a [String],
     /// Redis error of this process, if Redis is configured and failing.
     pub redis_error: Option<&'a str>,
     /// What the running components cannot use.
     pub dependency_errors: &'a [DependencyErrors],
     /// Whether the backup store may lack chains since it was emptied or replaced.
     pub backups_await_refill: bool,
+    /// The time of the oldest change without a backup, if that backup is overdue.
+    pub unsaved_since: Option<Timestamp>,
     /// The exceptions in force.
     pub exceptions: &'a [Exception],
     /// Describes each exception that stops or slows healing or backups.
@@ -127,6 +133,7 @@ impl<'a> HealthInputs<'a> {
         Self {
             goals: &[],
             severities: const { &BTreeMap::new() },
+            warning_goals: &[],
             grace: GracePeriods::default(),
             backlog,
             repositories: None,
@@ -145,7 +152,7 @@ impl<'a> HealthInputs<'a> {
             lost_lfs: &[],
             confining_rules: &[],
             growing_owners: &[],
-            recent_pushes: RecentPushCounts::default(),
+            certificates: &[],
             failures: &[],
             saturated: &[],
             stalled: &[],
@@ -154,9 +161,11 @@ impl<'a> HealthInputs<'a> {
             definition_errors: const { &BTreeMap::new() },
             unapplied_edit: None,
             database_error: None,
+            database_risks: &[],
             redis_error: None,
             dependency_errors: &[],
             backups_await_refill: false,
+            unsaved_since: None,
             exceptions: &[],
             hindrances: &[],
             now: Timestamp::EPOCH,
@@ -183,9 +192,12 @@ pub fn report(inputs: &HealthInputs<'_>) -> HealthReport {
     let mut details = Vec::new();
     let mut muted = Vec::new();
     for &code in HealthCode::ALL {
-        let result = run_check(code, inputs).map(|problem| problem.raise(code));
+        let problem = run_check(code, inputs);
+        // The mute of a warning must not hide the error that it warned of.
+        let is_escalated = problem.as_ref().is_some_and(|problem| problem.is_escalated);
+        let result = problem.map(|problem| problem.raise(code));
         let mute = muted::find_mute(code.as_str(), inputs.exceptions);
-        match mute.filter(|_| code.properties().can_be_muted) {
+        match mute.filter(|_| code.properties().can_be_muted && !is_escalated) {
             Some(mute) => {
                 muted.push(MutedCode { message: result.map(|raised| raised.message), ..mute });
             }
@@ -197,7 +209,7 @@ pub fn report(inputs: &HealthInputs<'_>) -> HealthReport {
     let warns = |status: &GoalStatus| match status.state {
         GoalState::Met | GoalState::Off => false,
         GoalState::Unmet => {
-            !muted::is_goal_muted(&status.goal, inputs.exceptions, inputs.severities)
+            !muted::is_goal_muted(&status.goal, inputs.exceptions, inputs.warning_goals)
         }
         GoalState::Unknown => true,
     };
@@ -223,7 +235,6 @@ fn run_check(code: HealthCode, inputs: &HealthInputs<'_>) -> Option<Problem> {
         HealthCode::RepositoryUnavailable => repositories::unavailable(inputs),
         HealthCode::RepositoryReadOnly => repositories::read_only(inputs),
         HealthCode::RepositoryDegraded => repositories::degraded(inputs),
-        HealthCode::RepairFailing => backlog::repair_failing(inputs),
         HealthCode::KeysOutdated => fileservers::keys_outdated(inputs),
         HealthCode::NoReplica => repositories::no_replica(inputs),
         HealthCode::LastReplica => repositories::last_replica(inputs),
@@ -237,23 +248,28 @@ fn run_check(code: HealthCode, inputs: &HealthInputs<'_>) -> Option<Problem> {
         HealthCode::RequestsFailing => service::requests_failing(inputs),
         HealthCode::Saturated => service::saturated(inputs),
         HealthCode::UnknownRepository => repositories::unknown_repository(inputs),
-        HealthCode::RepositoryStuck => backlog::repository_stuck(inputs),
-        HealthCode::GoalNoData => goals::goal_no_data(inputs),
-        HealthCode::GoalStale => goals::goal_stale(inputs),
-        HealthCode::GoalInvalid => goals::goal_invalid(inputs),
-        HealthCode::GoalsPending => goals::goals_pending(inputs),
+        HealthCode::GoalBroken => Problem::of_all([
+            goals::goal_invalid(inputs),
+            goals::goal_no_data(inputs),
+            goals::goal_stale(inputs),
+            goals::goals_pending(inputs),
+        ]),
         HealthCode::GoalsUnconfirmed => backlog::goals_unconfirmed(inputs),
         HealthCode::HealingPaused => healing_paused(inputs),
         HealthCode::BreakerOpen => backlog::circuit_breaker_tripped(inputs),
-        HealthCode::BacklogStalled => {
-            backlog::backlog_stalled(inputs).or_else(|| backlog::long_waits(inputs))
-        }
+        HealthCode::BacklogStalled => Problem::of_all([
+            backlog::repository_stuck(inputs),
+            backlog::repair_failing(inputs),
+            fileservers::drain_stalled(inputs),
+            backlog::backlog_stalled(inputs).or_else(|| backlog::long_waits(inputs)),
+        ]),
         HealthCode::RedisDown => dependencies::redis_down(inputs),
         HealthCode::LfsStoreDown => dependencies::lfs_store_down(inputs),
         HealthCode::BackupStoreDown => dependencies::backup_store_down(inputs),
-        HealthCode::BackupStoreReplaced => dependencies::backup_store_replaced(inputs),
+        HealthCode::BackupsBehind => dependencies::backups_behind(inputs),
+        HealthCode::CertificateExpiring => service::certificate_expiring(inputs),
+        HealthCode::DatabaseUnsafe => dependencies::database_unsafe(inputs),
         HealthCode::RecoveryKeyMissing => dependencies::recovery_key_missing(inputs),
-        HealthCode::DrainStalled => fileservers::drain_stalled(inputs),
         HealthCode::HeadroomLow => fileservers::headroom_low(inputs),
         HealthCode::FileserverDown => fileservers::fileserver_down(inputs),
     }
@@ -271,11 +287,21 @@ struct Problem {
     impact: Option<String>,
     action: Option<String>,
     hint: String,
+    /// Whether it is an error, although its code is a warning.
+    is_escalated: bool,
 }
 
 impl Problem {
     fn new(message: String, hint: impl Into<String>) -> Self {
-        Self { message, impact: None, action: None, hint: hint.into() }
+        Self { message, impact: None, action: None, hint: hint.into(), is_escalated: false }
+    }
+
+    /// Joins the causes of one code. The first one decides the next step.
+    fn of_all<const N: usize>(problems: [Option<Self>; N]) -> Option<Self> {
+        problems.into_iter().flatten().reduce(|first, next| Self {
+            message: format!("{}; {}", first.message, next.message),
+            ..first
+        })
     }
 
     fn impact(self, impact: impl Into<String>) -> Self {
@@ -287,8 +313,8 @@ impl Problem {
     }
 
     fn raise(self, code: HealthCode) -> RaisedCode {
-        let Self { message, impact, action, hint } = self;
-        let is_error = code.properties().is_error;
+        let Self { message, impact, action, hint, is_escalated } = self;
+        let is_error = code.properties().is_error || is_escalated;
         RaisedCode { code: code.to_string(), is_error, message, impact, action, hint }
     }
 }

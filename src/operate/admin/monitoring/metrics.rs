@@ -2,7 +2,7 @@
 //! a process's connections to the database and Redis.
 
 use std::time::Duration;
-use trued_api_types::HealthCode;
+use trued_api_types::{HealthCode, HealthLevel};
 use trued_model::ByteSize;
 use trued_model::finding::FindingState;
 use trued_model::fleet::{Availability, Health};
@@ -18,7 +18,7 @@ trued_runtime::metrics! {
         goal_state: Gauge[goal, state],
         #[metric("goal_severity", "1 for the goal's severity")]
         goal_severity: Gauge[goal, severity],
-        #[metric("goal_muted", "1 while the goal's warning is muted, and for routine work")]
+        #[metric("goal_muted", "1 while the goal's findings raise no warning")]
         goal_muted: Gauge[goal],
         #[metric("goals_paused", "Goals paused by an operator")]
         goals_paused: Gauge,
@@ -74,6 +74,8 @@ trued_runtime::metrics! {
         locks_removed: Gauge[fileserver],
         #[metric("health_code", "1 while the health code is raised and not muted")]
         health_codes: Gauge[code],
+        #[metric("health_level", "1 for the fleet's health: HEALTH_OK, HEALTH_WARN or HEALTH_ERR")]
+        health_level: Gauge[level],
     }
 }
 
@@ -91,6 +93,12 @@ impl FleetMetrics {
             self.goal_severity
                 .with([goal, variant.as_str()])
                 .set(i64::from(variant == severity.level()));
+        }
+    }
+
+    pub fn set_health_level(&self, level: HealthLevel) {
+        for variant in HealthLevel::ALL {
+            self.health_level.with([variant.as_str()]).set(i64::from(*variant == level));
         }
     }
 

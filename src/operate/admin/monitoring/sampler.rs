@@ -4,7 +4,7 @@
 //! In a controller, samples are refreshed in the background while scrapes keep arriving, because
 //! counting a large backlog can exceed the scrape timeout.
 
-use crate::loaded_goals::severities;
+use crate::loaded_goals::warning_goals;
 use crate::monitoring::metrics::{DependencyMetrics, FleetMetrics};
 use crate::monitoring::{health_checks, status};
 use crate::state::Admin;
@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 use tokio::sync::Mutex;
-use trued_api_types::{FleetStatus, HealthCode};
+use trued_api_types::{FleetStatus, HealthCode, HealthLevel};
 use trued_db::policy::exceptions;
 use trued_db::reconcile::{candidates, goals};
 use trued_db::storage::maintenance;
@@ -210,9 +210,10 @@ impl MetricsSampler {
         self.metrics.set_paused_goals(paused_goals);
         self.export_goals(&states, sample_state);
 
-        let codes = severities(admin);
+        let warning_goals = warning_goals(admin);
         for status in &states {
-            let is_muted = health_checks::muted::is_goal_muted(&status.goal, &exceptions, &codes);
+            let is_muted =
+                health_checks::muted::is_goal_muted(&status.goal, &exceptions, &warning_goals);
             self.metrics.set_goal_muted(&status.goal, is_muted);
         }
         export_severities(&self.metrics, &admin.definitions.current(), &states);
@@ -257,6 +258,7 @@ impl MetricsSampler {
 
     /// Exports the values that `trued status` shows.
     fn export_status(&self, status: &FleetStatus) {
+        self.metrics.set_health_level(status.health.level);
         for &code in HealthCode::ALL {
             self.metrics.set_health_code(code, status.health.raises(code));
         }
@@ -332,6 +334,7 @@ impl MetricsSampler {
         if let Some(problem) = db_health.problem().filter(|_| db_health.is_down()) {
             tracing::debug!(error = problem, "skipping database metrics");
             self.metrics.set_health_code(HealthCode::DatabaseDown, true);
+            self.metrics.set_health_level(HealthLevel::Error);
         }
         if let Some(send_buffer) = &admin.send_buffer {
             self.count_notifications(send_buffer.delivery_counts(), sample_state);

@@ -6,7 +6,7 @@ mod sections;
 
 use crate::error::AdminError;
 use crate::fleet::fileservers::summaries;
-use crate::loaded_goals::{severities, sync_files};
+use crate::loaded_goals::{severities, sync_files, warning_goals};
 use crate::monitoring::health_checks::{self, HealthInputs, gather};
 use crate::reconciliation::goal_status::{goal_summary, slowed_goals};
 use crate::state::Admin;
@@ -20,7 +20,7 @@ use std::time::Duration;
 use trued_api_types::{
     BacklogSummary, CapacitySummary, FileserverSummary, FleetStatus, TrafficSummary,
 };
-use trued_db::access::component_status::dependency_errors;
+use trued_db::access::component_status::{dependency_errors, heartbeats};
 use trued_db::report::BacklogCounts;
 use trued_db::topology::fileservers;
 use trued_model::fleet::Fileserver;
@@ -101,6 +101,7 @@ fn status_without_database(admin: &Admin, db_error: &str) -> FleetStatus {
         breakers: Vec::new(),
         backpressure: None,
         health: health_checks::report(&inputs),
+        refused_owners: Vec::new(),
         exceptions: Vec::new(),
         notes: Vec::new(),
     }
@@ -114,7 +115,8 @@ async fn read_all(admin: &Admin, db_error: Option<&str>) -> Result<FleetStatus, 
     let status = status?;
     let Details { traffic, fileservers, mut notes } = details?;
     notes.extend(notes::version_skew(&status.components, &all));
-    Ok(FleetStatus { traffic, fileservers, notes, ..status })
+    let refused_owners = trued_db::storage::owners::refused(&admin.db).await?;
+    Ok(FleetStatus { traffic, fileservers, refused_owners, notes, ..status })
 }
 
 /// The sections of the status that [`assess`] omits.
@@ -132,7 +134,7 @@ async fn read_details(admin: &Admin, all: &[Fileserver]) -> Result<Details, Admi
 }
 
 /// Builds the part of the status that the metrics share: everything except `traffic`,
-/// `fileservers` and `notes`.
+/// `fileservers`, `refused_owners` and `notes`.
 pub(crate) async fn assess(
     admin: &Admin,
     counts: &BacklogCounts,
@@ -158,7 +160,7 @@ pub(crate) async fn assess(
         ahead,
         interrupted,
         unrecorded,
-        recent_pushes,
+        unsaved_since,
         failures,
         stalled,
     } = repository_facts?;
@@ -175,10 +177,12 @@ pub(crate) async fn assess(
     let confining_rules = gather::confining_rules(admin, &states).await?;
     let lost_lfs = gather::lost_lfs_examples(db, &states, &severities).await?;
     let redis_error = admin.redis_error();
+    let db_health = db.health();
 
     let inputs = HealthInputs {
         goals: &states,
         severities: &severities,
+        warning_goals: &warning_goals(admin),
         grace: admin.grace,
         backlog: counts,
         repositories: repositories.as_ref(),
@@ -197,7 +201,7 @@ pub(crate) async fn assess(
         lost_lfs: &lost_lfs,
         confining_rules: &confining_rules,
         growing_owners: &growing_owners,
-        recent_pushes,
+        certificates: &heartbeats::certificates(db, now - liveness::HEARTBEAT_TIMEOUT).await?,
         failures: &failures,
         saturated: &saturated,
         stalled: &stalled,
@@ -205,10 +209,12 @@ pub(crate) async fn assess(
         overdue_goals: &overdue,
         definition_errors: &definitions.errors,
         unapplied_edit: unapplied_edit.as_ref(),
-        database_error: db_error,
+        database_error: db_error.or_else(|| db_health.disk_problem()),
+        database_risks: &db_health.risks,
         redis_error: redis_error.as_deref(),
         dependency_errors: &dependency_errors,
         backups_await_refill: trued_db::storage::backups::awaits_refill(db).await?,
+        unsaved_since,
         exceptions: &exceptions,
         hindrances: &gather::hindrances(&definitions, &exceptions),
         now,
@@ -243,6 +249,7 @@ pub(crate) async fn assess(
             .collect(),
         backpressure: backpressure(admin),
         health,
+        refused_owners: Vec::new(),
         exceptions,
         notes: Vec::new(),
     })

@@ -36,6 +36,7 @@ pub(crate) fn goal_summary(
         group,
         paused: find_pause(exceptions, &status.goal, definition),
         severity: definition.map(|goal| goal.severity_at(trued_runtime::clock::now())),
+        warns: definition.is_some_and(|goal| goal.warns(trued_runtime::clock::now())),
         name: status.goal,
         state: status.state,
         no_subjects: false,

@@ -114,7 +114,7 @@ async fn approving_empty_population_triggers_evaluation() {
         .unwrap();
         let (_, reported) = fixture.send("GET", "/api/v1/status", None).await;
         assert!(
-            reported["health"]["codes"].as_array().unwrap().contains(&json!("GOAL_NO_DATA")),
+            reported["health"]["codes"].as_array().unwrap().contains(&json!("GOAL_BROKEN")),
             "{reported}"
         );
         let (_, dry) = fixture.send("POST", path, Some(approve(true))).await;

@@ -196,7 +196,10 @@ async fn count_is_bounded_without_expired_and_replaced_exceptions() {
 async fn mute_silences_a_warning_until_it_expires() {
     let mut fixture = fixture().await;
     let goal = fixture
-        .declare("copies-are-many", &RUNNING_GOAL.replace("-- repair:  re-replicate\n", ""))
+        .declare(
+            "copies-are-many",
+            &RUNNING_GOAL.replace("repair:  re-replicate", "severity: high"),
+        )
         .await;
     merge(&fixture, &goal, 1).await;
     assert!(add(&fixture, pause(GOAL)).await.contains("no repair, so the pause has no effect"));

@@ -38,15 +38,21 @@ async fn install_goal(fixture: &mut ApiFixture) {
 }
 
 #[tokio::test]
-async fn unmet_goal_without_repairs_needs_attention() {
-    let mut fixture = super::fixture().await;
-    let text = "-- summary: S.\n\
-                SELECT id AS repository_id FROM repositories WHERE bytes > 9;\n";
-    let goal = fixture.declare("small", text).await;
-    super::reporting::merge(&fixture, &goal, 1).await;
-    let page = get(&fixture, "/").await;
-    assert!(page.contains("Attention needed") && !page.contains("in progress"), "{page}");
-    fixture.scratch.close().await;
+async fn unmet_goal_needs_attention_only_if_its_severity_is_high() {
+    for (severity, warns) in [("normal", false), ("high", true)] {
+        let mut fixture = super::fixture().await;
+        let text = format!(
+            "-- summary: S.\n-- severity: {severity}\n\
+             SELECT id AS repository_id FROM repositories WHERE bytes > 9;\n"
+        );
+        let goal = fixture.declare("small", &text).await;
+        super::reporting::merge(&fixture, &goal, 1).await;
+        let page = get(&fixture, "/").await;
+        assert_eq!(page.contains("Attention needed"), warns, "{page}");
+        assert_eq!(page.contains("unmet goals: small"), warns, "{page}");
+        assert!(!page.contains("in progress"), "{page}");
+        fixture.scratch.close().await;
+    }
 }
 
 #[tokio::test]

@@ -74,11 +74,11 @@ async fn value_that_was_set_never_beats_an_applied_file() {
 async fn entry_that_this_version_cannot_read_is_reported_until_it_is_unset() {
     for mut fixture in fixtures().await {
         fixture.install(&[]).await;
-        let key = "goals.factors-suffice.param.old";
+        let key = "goals.replicas-match.param.old";
         let files = [("policy.toml".to_owned(), format!("{key} = 1"))];
         trued_revisions::testing::install(&fixture.api.admin.db, files.into()).await;
         let is_reported = async || {
-            get(&fixture, "status").await["health"]["codes"].to_string().contains("GOAL_INVALID")
+            get(&fixture, "status").await["health"]["codes"].to_string().contains("GOAL_BROKEN")
         };
         assert!(is_reported().await);
         assert_eq!(fixture.set_values(json!({ key: null })).await.0, StatusCode::OK);

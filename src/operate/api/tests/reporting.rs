@@ -162,7 +162,7 @@ async fn status_and_metrics_agree_about_an_outage() {
         ] {
             assert!(metrics.as_str().unwrap().contains(line), "{line}: {metrics}");
         }
-        heartbeats::record(db, "rt-1", heartbeats::Heartbeat::First).await.unwrap();
+        heartbeats::record(db, "rt-1", heartbeats::Heartbeat::First, None).await.unwrap();
         key_updates::record(db, "fs-3", None).await.unwrap();
         assert_eq!(status(&fixture).await["health"]["codes"], json!(codes[1..4]));
         fixture.scratch.close().await;
@@ -343,7 +343,7 @@ async fn met_goal_with_empty_population_is_labelled_and_healthy() {
     for mut fixture in fixtures().await {
         fixture.install(&[]).await;
         let admin = &fixture.api.admin;
-        let name = "factors-suffice";
+        let name = "replicas-suffice";
         let definitions = admin.definitions.current();
         merge(&fixture, &definitions.goals[name], 0).await;
         let codes = status(&fixture).await["health"]["codes"].clone();
@@ -435,7 +435,7 @@ async fn expensive_goal_runs_less_often_and_is_stale_only_after_its_rest() {
             query.bind(minutes_ago * 60_000).execute().await.unwrap();
             let status = status(&fixture).await;
             let codes = status["health"]["codes"].as_array().unwrap();
-            assert_eq!(codes.contains(&json!("GOAL_STALE")), is_stale, "{codes:?}");
+            assert_eq!(codes.contains(&json!("GOAL_BROKEN")), is_stale, "{codes:?}");
             let mut goals = status["goals"].as_array().unwrap().iter();
             assert_eq!(
                 goals.find(|goal| goal["name"] == "scan").unwrap()["slowed_to_ms"],

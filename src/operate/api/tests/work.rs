@@ -104,6 +104,12 @@ async fn assert_reports_stall(fixture: &ApiFixture) {
         "{message}"
     );
     assert!(message.contains("repair re-replicate is at its limit of 400 attempts"), "{message}");
+
+    let by_rule = r#"
+        UPDATE findings
+           SET deferral = '{"why": "no_destination", "causes": [["excluded by goal pair", 3]]}'"#;
+    trued_db::testing::query(db, by_rule).execute().await.unwrap();
+    assert_eq!(stall_message().await, None, "what a rule prevents is policy");
 }
 
 // In another system, "retry all" followed by "clear" deleted failures that had just arrived.
@@ -394,4 +400,30 @@ async fn rejects_blank_filter() {
         StatusCode::NOT_FOUND
     );
     fixture.scratch.close().await;
+}
+
+#[tokio::test]
+async fn backup_is_overdue_an_hour_after_its_delay() {
+    for mut fixture in super::dry_runs::fixtures().await {
+        fixture.install(&[]).await;
+        let db = &fixture.api.admin.db;
+        let synthetic =
+            trued_db::testing::backlog::SyntheticBacklog { fileservers: 3, open: 1, due: 1 };
+        synthetic.fill(db).await.unwrap();
+        let is_behind = async |sql| {
+            trued_db::testing::query(db, sql).execute().await.unwrap();
+            let (_, status) = fixture.send("GET", "/api/v1/status", None).await;
+            status["health"]["codes"].to_string().contains("BACKUPS_BEHIND")
+        };
+        let never_saved = "UPDATE repositories SET backup_due_since = 0";
+        assert!(!is_behind(never_saved).await, "backups are disabled");
+        trued_db::storage::backups::publish_store(db, Some("/backups")).await.unwrap();
+        assert!(is_behind(never_saved).await);
+        let recent = "UPDATE repositories SET backup_due_since = (SELECT now FROM clock) - 3840000";
+        assert!(!is_behind(recent).await);
+        assert!(
+            is_behind("UPDATE repositories SET backup_due_since = backup_due_since - 120000").await
+        );
+        fixture.scratch.close().await;
+    }
 }

@@ -37,7 +37,7 @@ pub async fn index(user: UiUser) -> PageResult {
     show(user, Path("README".to_owned())).await
 }
 
-/// `GET /help/{page}`: for example `runbook/GOAL_STALE` or `goals/NAME`.
+/// `GET /help/{page}`: for example `runbook/GOAL_BROKEN` or `goals/NAME`.
 pub async fn show(user: UiUser, Path(path): Path<String>) -> PageResult {
     let path = path.trim_end_matches(".md").to_owned();
     let not_found = || {
@@ -147,8 +147,8 @@ mod tests {
     #[test]
     fn resolves_internal_links_and_strips_external_ones() {
         assert_eq!(
-            resolve_link("GOAL_STALE.md", "runbook/README").as_deref(),
-            Some("/help/runbook/GOAL_STALE")
+            resolve_link("GOAL_BROKEN.md", "runbook/README").as_deref(),
+            Some("/help/runbook/GOAL_BROKEN")
         );
         assert_eq!(
             resolve_link("../runbook/README.md#x", "goals/README").as_deref(),

@@ -293,6 +293,7 @@ mod tests {
         let goal = GoalSummary {
             group: trued_api_types::GoalGroup::Own,
             no_subjects: false,
+            warns: true,
             slowed_to_ms: None,
             name: "replicas-suffice".into(),
             state: GoalState::Unmet,

@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 use trued_api_types::{
     BacklogForecast, BackpressureStatus, CircuitBreakerStatus, DrainSummary, FileserverSummary,
     FleetStatus, GetStatus, GoalForecast, GoalSummary, HealthCode, HealthLevel, RaisedCode,
-    RoleCount, mutes,
+    RoleCount,
 };
 use trued_model::fleet::{Availability, Health, Intent};
 use trued_model::goal::GoalState;
@@ -34,8 +34,8 @@ const HEIGHT: usize = 23;
 /// Lines that health causes leave for other details.
 const MIN_DETAIL_LINES: usize = 3;
 
-/// Maximum number of goals that one cause names; the rest are counted.
-const MAX_CAUSE_GOALS: usize = 3;
+/// Maximum number of refused owners that are named; the rest are counted.
+const MAX_OWNERS: usize = 3;
 
 /// Repository counts that are older than this are shown with their age.
 const MAX_UNMARKED_AGE: Duration = Duration::from_secs(3);
@@ -114,13 +114,6 @@ fn exit_code(status: &FleetStatus) -> Exit {
     if status.health.level == HealthLevel::Ok { Exit::Done } else { Exit::Open }
 }
 
-/// Whether the goal is unmet and its warning is not muted.
-fn has_warning(status: &FleetStatus, goal: &GoalSummary) -> bool {
-    let warning = mutes::goal_mute_name(&goal.name);
-    let is_muted = goal.is_routine() || status.health.muted.iter().any(|mute| mute.code == warning);
-    goal.state == GoalState::Unmet && !is_muted
-}
-
 /// Whether the goal is unmet only because routine work is due.
 fn is_routine_work(goal: &GoalSummary) -> bool {
     goal.is_routine() && goal.state == GoalState::Unmet
@@ -142,7 +135,8 @@ fn render(
     let summary = summary_lines(status, now).join("\n");
     let summary: String = summary.lines().map(truncate_line).collect();
     let causes = if status.health.codes.is_empty() {
-        format_causes_without_code(status)
+        let format = |cause| wrap_text(&format!("  {cause}"), WIDTH, "      ") + "\n";
+        status.causes_without_code().into_iter().map(format).collect()
     } else {
         format_causes(&status.health.details)
     };
@@ -230,26 +224,6 @@ fn display_order(goal: &GoalSummary) -> impl Ord + use<> {
     (goal.error.is_none(), goal.state.is_settled(), has_no_code, goal.group)
 }
 
-/// Formats the causes of a warning that raises no health code.
-fn format_causes_without_code(status: &FleetStatus) -> DetailList {
-    let goals = |label: &str, predicate: fn(&FleetStatus, &GoalSummary) -> bool| {
-        let matching = status.goals.iter().filter(|goal| predicate(status, goal));
-        let names: Vec<_> = matching.map(|goal| goal.name.as_str()).collect();
-        if names.is_empty() {
-            return None;
-        }
-        Some(format!("  {label}: {}", format_list(&names, MAX_CAUSE_GOALS)))
-    };
-
-    let mut causes = Vec::new();
-    causes.extend(goals("unmet goals", has_warning));
-    causes.extend(goals("unknown goals", |_, goal| goal.state == GoalState::Unknown));
-    if status.repositories.is_none() {
-        causes.push("  repositories are not counted yet".to_owned());
-    }
-    causes.iter().map(|line| wrap_text(line, WIDTH, "      ") + "\n").collect()
-}
-
 /// Truncates text to one terminal line.
 fn truncate_line(text: &str) -> String {
     truncate(text.trim_end(), WIDTH) + "\n"
@@ -285,7 +259,12 @@ fn detail_lists(
     let absences = status.fileservers.iter().filter_map(|server| format_absence(server, now));
     let fileservers = format_zones(&status.fileservers).into_iter().chain(absences);
     let exceptions = status.exceptions.iter().map(|exception| exception.describe(now));
+    let refused = (!status.refused_owners.is_empty()).then(|| {
+        let owners = format_list(&status.refused_owners, MAX_OWNERS);
+        wrap_with_label("POLICY", &output::single_line(&format!("writes are refused for {owners}")))
+    });
     vec![
+        refused.into_iter().collect(),
         goals.into_iter().map(|goal| format_goal(status, goal, now)).collect(),
         suggested_commands(status, format_command),
         fileservers.map(|line| truncate_line(&line)).collect(),
@@ -334,7 +313,7 @@ fn suggested_commands(status: &FleetStatus, format_command: &dyn Fn(&str) -> Str
             suggest("backlog", "show pending repairs");
         }
     }
-    if let Some(name) = first(has_warning) {
+    if let Some(name) = first(FleetStatus::warns_of) {
         let mute = format!("exception mute GOAL_UNMET:{name} --for 2h --reason TEXT");
         suggest(&mute, "mute the warning");
     }

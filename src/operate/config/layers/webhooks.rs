@@ -115,7 +115,7 @@ mod tests {
         for (line, expected) in [
             (
                 "events = [\"stuck\", \"breakers\"]",
-                "is not one of: finding-opened, finding-closed, breaker, stuck, drain-done",
+                "is not one of: finding-opened, finding-closed, breaker, health, stuck, drain-done",
             ),
             ("key = \"x\"", "valid keys: url, secret_file, events"),
             ("url = \"chat.example\"", "is not a URL such as http://"),

@@ -83,7 +83,7 @@ pub fn offline_fileservers<'a>(
 
 /// Tests whether the database is writable by recording a heartbeat. Returns the error, if any.
 pub async fn probe_write(db: &Database, component_id: &str) -> Option<String> {
-    let write = heartbeats::record(db, component_id, heartbeats::Heartbeat::Later);
+    let write = heartbeats::record(db, component_id, heartbeats::Heartbeat::Later, None);
     match tokio::time::timeout(WRITE_PROBE_TIMEOUT, write).await {
         Ok(Ok(())) => None,
         Ok(Err(error)) => Some(format_chain(&error.into())),

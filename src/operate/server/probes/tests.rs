@@ -62,12 +62,14 @@ fn exposed() -> String {
     controller.durations.evaluated("a", second);
     controller.durations.dispatched(second);
     worker.succeeded("resync", 1, second);
-    router.count_read("served");
+    fleet.set_health_level(trued_api_types::HealthLevel::Ok);
+    let unknown = trued_replication::request_tally::Circumstances::default();
+    router.count_read("served", unknown);
     router.count_route_lookup("sql");
     replicas.count_read_attempt("started");
     replicas.count_read_attempt("failed");
     router.observe_first_byte(second);
-    pushes.completed("committed", ByteSize::new(1), second);
+    pushes.completed("committed", unknown, ByteSize::new(1), second);
     pushes.count_votes("counted", 3);
     pushes.count_votes("late", 1);
     registry.text()

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use trued_admin::Admin;
+use trued_admin::monitoring::health_events;
 use trued_admin::monitoring::sampler::MetricsSampler;
 use trued_admin::state::GracePeriods;
 use trued_api::ApiState;
@@ -51,12 +52,15 @@ impl ProcessContext {
         let controller = self.controller(credentials)?;
         let api = self.api_state(shutdown, admin)?;
         start_metrics_sampler(shutdown, api.clone());
+        let admin = api.admin.clone();
+        shutdown.spawn("health events", move |stop| health_events::run(admin.clone(), stop));
         self.start_shared_tasks(shutdown);
         self.receive_triggers(shutdown);
         self.start_webhooks(shutdown, &credentials.component.name)?;
         shutdown.spawn_once(controller.run(shutdown.token()));
+        let certificate = api_listener.certificate.clone();
         self.serve_api(shutdown, credentials, api_listener, api)?;
-        self.start_heartbeat(shutdown, credentials, None);
+        self.start_heartbeat(shutdown, credentials, None, certificate);
         Ok(())
     }
 

@@ -60,6 +60,8 @@ pub(crate) struct RouterInputs<'a> {
     pub(crate) clock: &'a DatabaseClock,
     /// From [`lfs_context`].
     pub(crate) lfs: Option<Arc<LfsContext>>,
+    /// From [`certificate`].
+    pub(crate) certificate: Option<Arc<ServerCertificate>>,
     /// Places the repositories that first pushes create.
     pub(crate) placement: Arc<dyn Placement>,
 }
@@ -88,10 +90,11 @@ impl ProcessContext {
             registry: self.registry.clone(),
             clock: &self.clock,
             lfs,
+            certificate: certificate(&self.config)?,
             placement: Arc::clone(&self.placement),
         };
         inputs.start(shutdown, listeners, authorizer(&self.config)?)?;
-        self.start_heartbeat(shutdown, credentials, None);
+        self.start_heartbeat(shutdown, credentials, None, inputs.certificate);
         Ok(())
     }
 }
@@ -120,7 +123,7 @@ impl RouterInputs<'_> {
             registry: self.registry.clone(),
             lease_store: lease_store(config, self.db, &self.fleet.fleet_id, &rng)?,
             rng,
-            certificate: certificate(config)?,
+            certificate: self.certificate.clone(),
             ssh: listeners.ssh,
             lfs: self.lfs.clone(),
         };

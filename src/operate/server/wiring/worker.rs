@@ -42,7 +42,7 @@ impl ProcessContext {
             wait_until_trusted(&worker.database, &worker.agents, &process).await;
             Box::pin(worker.run(process.token())).await;
         });
-        self.start_heartbeat(shutdown, credentials, backup_store);
+        self.start_heartbeat(shutdown, credentials, backup_store, None);
         Ok(())
     }
 

@@ -567,13 +567,9 @@ impl World {
 fn opponent(finding: &Finding) -> Option<&str> {
     let other = match finding.deferral.as_ref()? {
         Deferral::Undone { by } => by.as_str(),
-        Deferral::NoDestination { causes } => {
-            let rules: Vec<_> = causes
-                .iter()
-                .filter_map(|(cause, _)| cause.strip_prefix("excluded by goal "))
-                .collect();
+        deferral @ Deferral::NoDestination { .. } => {
             let is_move = finding.subject.fileserver().is_some();
-            rules.into_iter().find(|rule| is_move && *rule != finding.goal)?
+            deferral.excluding_rules().find(|rule| is_move && *rule != finding.goal)?
         }
         _ => return None,
     };

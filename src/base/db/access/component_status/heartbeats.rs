@@ -29,6 +29,24 @@ pub async fn list(db: &Database) -> Result<Vec<ComponentHeartbeat>> {
     .await
 }
 
+/// Returns the ID and the certificate's expiry of up to 1,000 components that sent a heartbeat
+/// after `since`, the earliest expiry first.
+pub async fn certificates(db: &Database, since: Timestamp) -> Result<Vec<(String, Timestamp)>> {
+    db.read(
+        r"/* heartbeats::certificates */
+          SELECT id, certificate_expires_at
+            FROM components
+           WHERE certificate_seen_at > $1
+             AND certificate_expires_at IS NOT NULL
+             AND revoked_at IS NULL
+           ORDER BY certificate_expires_at, id
+           LIMIT 1000",
+    )
+    .bind(since)
+    .fetch_all()
+    .await
+}
+
 /// Whether a heartbeat is the first of its process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Heartbeat {
@@ -37,19 +55,27 @@ pub enum Heartbeat {
     Later,
 }
 
-/// Records that this process runs as component `id`, and its version.
-pub async fn record(db: &Database, id: &str, heartbeat: Heartbeat) -> Result<()> {
+/// Records that this process runs as component `id`, its version and its certificate's expiry.
+pub async fn record(
+    db: &Database,
+    id: &str,
+    heartbeat: Heartbeat,
+    certificate_expiry: Option<Timestamp>,
+) -> Result<()> {
     db.write(
         r"/* heartbeats::record */
           UPDATE components
              SET seen_at = (SELECT now FROM clock),
                  started_at = CASE WHEN $2 THEN (SELECT now FROM clock) ELSE started_at END,
-                 version = $3
+                 version = $3,
+                 certificate_expires_at = $4,
+                 certificate_seen_at = (SELECT now FROM clock)
            WHERE id = $1",
     )
     .bind(id)
     .bind(heartbeat == Heartbeat::First)
     .bind(trued_runtime::version())
+    .bind(certificate_expiry)
     .execute()
     .await?;
     Ok(())

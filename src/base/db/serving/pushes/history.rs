@@ -278,33 +278,3 @@ fn decode_row(row: PushRecordRow) -> Result<PushRecord> {
         closed_at: row.closed_at,
     })
 }
-
-/// Sample size. A busy fleet closes far more pushes in ten minutes than each check needs to read.
-const SAMPLE_SIZE: i64 = 1_000;
-
-/// Outcome counts of recently closed pushes.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct RecentPushCounts {
-    pub closed: i64,
-    pub aborted: i64,
-}
-
-/// Counts the outcomes of the latest pushes, at most 1,000, that closed after `since`.
-pub async fn recent_counts(db: &Database, since: Timestamp) -> Result<RecentPushCounts> {
-    let (closed, aborted): (i64, i64) = db
-        .read(
-            r"/* pushes::recent_counts */
-              SELECT count(*),
-                     CAST(COALESCE(sum(CASE WHEN state = 'aborted' THEN 1 ELSE 0 END), 0) AS BIGINT)
-                FROM (SELECT state
-                        FROM pushes
-                       WHERE closed_at > $1
-                       ORDER BY closed_at DESC
-                       LIMIT $2) latest",
-        )
-        .bind(since)
-        .bind(SAMPLE_SIZE)
-        .fetch_one()
-        .await?;
-    Ok(RecentPushCounts { closed, aborted })
-}

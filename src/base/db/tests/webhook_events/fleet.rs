@@ -112,6 +112,23 @@ on_each_engine! {
         assert_eq!(receive_field(db, "tripped").await, [false; 3]);
     }
 
+    async fn each_change_of_health_has_one_event(db) {
+        use crate::webhook_events::health::{announce, has_subscribers};
+        assert!(!has_subscribers(db).await.unwrap());
+        let filter = GoalFilter { goals: Vec::new(), min_severity: Severity::High };
+        subscriptions::subscribe(db, "chat", &[FleetEventKind::Health], &filter).await.unwrap();
+        assert!(has_subscribers(db).await.unwrap());
+        let down = &["REDIS_DOWN".to_owned()][..];
+        let warning = ("HEALTH_WARN", down);
+        let healthy = ("HEALTH_OK", &down[..0]);
+        for (level, codes) in [healthy, warning, warning, healthy] {
+            announce(db, level, codes, "text").await.unwrap();
+        }
+        let unknown_to_the_last_release = "SELECT count(*) FROM webhook_events WHERE event = 'health'";
+        assert_eq!(query_i64(db, unknown_to_the_last_release).await, 0);
+        assert_eq!(receive_field(db, "level").await, ["HEALTH_WARN", "HEALTH_OK"]);
+    }
+
     async fn evacuation_is_reported_once_even_if_retirement_comes_first(db) {
         subscribe(db, "chat", FleetEventKind::ALL).await;
         let on = fileservers(db, 2).await;

@@ -3,6 +3,7 @@
 
 use super::{HealthInputs, Problem, summarize_names};
 use trued_db::access::component_status::dependency_errors::DependencyErrors;
+use trued_model::humanize::format_duration;
 
 /// The remedy for a key file that lacks the fleet's recovery key.
 pub const MISSING_KEY_HINT: &str = "restore the file from a copy; if there is none, run \
@@ -26,11 +27,25 @@ pub(super) fn recovery_key_missing(inputs: &HealthInputs<'_>) -> Option<Problem>
     Some(Problem::new(message, MISSING_KEY_HINT).impact(impact))
 }
 
-pub(super) fn backup_store_replaced(inputs: &HealthInputs<'_>) -> Option<Problem> {
-    let message = "the backup store was emptied or replaced, or the recovery key has changed";
-    let hint = "wait until every repository is backed up again; `trued backlog` shows the progress";
-    let problem = Problem::new(message.to_owned(), hint);
-    inputs.backups_await_refill.then(|| problem.impact("some repositories may have no backup"))
+pub(super) fn backups_behind(inputs: &HealthInputs<'_>) -> Option<Problem> {
+    let replaced = inputs.backups_await_refill.then(|| {
+        let message = "the backup store was emptied or replaced, or the recovery key has changed";
+        let hint = "wait until every repository is backed up again; `trued backlog` shows the \
+                    progress";
+        Problem::new(message.to_owned(), hint).impact("some repositories may have no backup")
+    });
+    let overdue = inputs.unsaved_since.map(|since| {
+        let age = format_duration(inputs.now.since(since));
+        let hint = "`trued backlog` shows what the backups wait for";
+        Problem::new(format!("a change has had no backup for {age}"), hint)
+    });
+    Problem::of_all([replaced, overdue])
+}
+
+pub(super) fn database_unsafe(inputs: &HealthInputs<'_>) -> Option<Problem> {
+    let hint = "change that setting of PostgreSQL, or mute this code to accept the risk";
+    let risks = inputs.database_risks;
+    (!risks.is_empty()).then(|| Problem::new(risks.join("; "), hint))
 }
 
 pub(super) fn redis_down(inputs: &HealthInputs<'_>) -> Option<Problem> {

@@ -1,18 +1,23 @@
 //! Reads the inputs of the health checks that take more than one query or need the loaded goals.
 
 use super::{MAX_NAMES, StalledRepair, most_findings};
+use crate::loaded_goals::goals_with_step;
 use crate::state::Admin;
 use chrono::DateTime;
 use std::collections::BTreeMap;
 use std::time::Duration;
+use trued_db::report::backlog::Stall;
 use trued_db::report::{self, BacklogCounts, trend};
+use trued_db::storage::backups;
 use trued_db::storage::repositories::unfinished;
 use trued_db::{Database, Result};
+use trued_goals::value::ParamValue;
 use trued_model::exception::Exception;
-use trued_model::finding::FindingState;
+use trued_model::finding::{Deferral, FindingState};
 use trued_model::goal::{GoalStatus, Severity};
 use trued_model::id::RepositoryId;
-use trued_model::{ByteSize, Timestamp};
+use trued_model::step::Step;
+use trued_model::{ByteSize, Millis, Timestamp};
 use trued_revisions::Definitions;
 use trued_revisions::pacing::Pacing;
 
@@ -21,6 +26,9 @@ const MISSED_EVALUATIONS: usize = 2;
 
 /// Time allowed for the last of them to start, in addition to the goal's own timeout.
 const GRACE_PERIOD: Duration = Duration::from_mins(1);
+
+/// Time for a backup that is due to wait for its turn and to run. A large repository needs most.
+const BACKUP_ALLOWANCE: Duration = Duration::from_hours(1);
 
 /// Describes each exception that stops or slows healing or backups.
 pub(crate) fn hindrances(definitions: &Definitions, exceptions: &[Exception]) -> Vec<String> {
@@ -32,12 +40,11 @@ pub(crate) fn hindrances(definitions: &Definitions, exceptions: &[Exception]) ->
 pub(crate) async fn stalled(db: &Database, backlog: &BacklogCounts) -> Result<Vec<StalledRepair>> {
     let mut stalled = Vec::new();
     for stalls in backlog.stalls.chunk_by(|a, b| a.repair == b.repair) {
-        let [longest, ..] = stalls else { continue };
+        let Some((longest, deferral)) = first_fault(db, stalls).await? else { continue };
         let count = |state| {
             let goals = backlog.goals.iter().filter(|entry| entry.repair == longest.repair);
             goals.filter(|entry| entry.state == state).map(|entry| entry.count).sum()
         };
-        let deferral = trend::top_deferral(db, &longest.goal).await?;
         stalled.push(StalledRepair {
             repair: longest.repair.clone(),
             ready: count(FindingState::Ready),
@@ -47,6 +54,38 @@ pub(crate) async fn stalled(db: &Database, backlog: &BacklogCounts) -> Result<Ve
         });
     }
     Ok(stalled)
+}
+
+/// Returns the first stall that no placement rule explains, with its deferral. What a rule prevents
+/// is policy; a missing replica or a stalled evacuation that results is reported by itself.
+async fn first_fault<'a>(
+    db: &Database,
+    stalls: &'a [Stall],
+) -> Result<Option<(&'a Stall, Option<Deferral>)>> {
+    for stall in stalls {
+        let deferral = trend::top_deferral(db, &stall.goal).await?;
+        if deferral.iter().flat_map(Deferral::excluding_rules).next().is_none() {
+            return Ok(Some((stall, deferral)));
+        }
+    }
+    Ok(None)
+}
+
+/// Returns the time of the oldest change without a backup, if the policy does not allow its age.
+pub(crate) async fn unsaved_since(admin: &Admin, now: Timestamp) -> Result<Option<Timestamp>> {
+    let definitions = admin.definitions.current();
+    let mut delay = Duration::ZERO;
+    for name in goals_with_step(admin, Step::BackUp) {
+        let Some(goal) = definitions.goals.get(&name) else { continue };
+        if [now, now - BACKUP_ALLOWANCE].iter().any(|at| goal.window_deferral(*at).is_some()) {
+            return Ok(None);
+        }
+        if let Some(ParamValue::Integer(millis)) = goal.params.get("delay") {
+            delay = delay.max(Millis(*millis).to_duration());
+        }
+    }
+    let oldest = backups::oldest_unsaved_change(&admin.db).await?;
+    Ok(oldest.filter(|at| now.since(*at) > delay + BACKUP_ALLOWANCE))
 }
 
 /// Returns the names of goals that are overdue for evaluation, which their stored state does not

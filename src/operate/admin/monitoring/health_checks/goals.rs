@@ -28,7 +28,7 @@ pub(super) fn goal_stale(inputs: &HealthInputs<'_>) -> Option<Problem> {
     let hint = match example {
         Some(status) => stale_hint(status),
         None => "check that the controllers are running and read their logs; \
-                 docs/runbook/GOAL_STALE.md"
+                 docs/runbook/GOAL_BROKEN.md"
             .to_owned(),
     };
     let messages: Vec<_> = unknown.into_iter().chain(overdue).collect();
@@ -47,7 +47,7 @@ pub(super) fn goal_invalid(inputs: &HealthInputs<'_>) -> Option<Problem> {
         messages.push("the saved files are invalid, and were not applied".to_owned());
     }
     let error = inputs.definition_errors.values().next().or(rejected.map(|edit| &edit.reason))?;
-    Some(Problem::new(messages.join("; "), format!("{error}; docs/runbook/GOAL_INVALID.md")))
+    Some(Problem::new(messages.join("; "), format!("{error}; docs/runbook/GOAL_BROKEN.md")))
 }
 
 /// Reports a saved change that is valid, but that only an operator may apply.
@@ -60,5 +60,5 @@ pub(super) fn goals_pending(inputs: &HealthInputs<'_>) -> Option<Problem> {
 /// Builds a hint from the error, the command that shows details and the runbook page.
 fn stale_hint(status: &GoalStatus) -> String {
     let error = status.error.as_ref().map_or_else(String::new, |error| format!("{error}; "));
-    format!("{error}trued goal show {}; docs/runbook/GOAL_STALE.md", status.goal)
+    format!("{error}trued goal show {}; docs/runbook/GOAL_BROKEN.md", status.goal)
 }

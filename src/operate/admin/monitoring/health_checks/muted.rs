@@ -2,16 +2,18 @@
 //! raises no alert but is still listed.
 
 use super::HealthInputs;
-use std::collections::BTreeMap;
-use trued_api_types::MutedCode;
 use trued_api_types::mutes::{goal, goal_mute_name};
+use trued_api_types::{HealthCode, MutedCode};
 use trued_model::exception::Exception;
-use trued_model::goal::{GoalState, Severity};
+use trued_model::goal::GoalState;
 use trued_model::humanize::format_count;
 
 /// Returns the active mute of a code or goal warning, without the muted message.
 pub fn find_mute(code: &str, exceptions: &[Exception]) -> Option<MutedCode> {
-    let mute = exceptions.iter().find(|entry| entry.muted_code() == Some(code))?;
+    let covers = |muted: &str| {
+        muted == code || HealthCode::replacing(muted).is_some_and(|new| new.as_str() == code)
+    };
+    let mute = exceptions.iter().find(|entry| entry.muted_code().is_some_and(covers))?;
     let until = mute.until?;
     Some(MutedCode {
         code: code.to_owned(),
@@ -23,13 +25,9 @@ pub fn find_mute(code: &str, exceptions: &[Exception]) -> Option<MutedCode> {
     })
 }
 
-/// Whether the goal's unmet warning is muted, as it always is for routine work.
-pub fn is_goal_muted(
-    goal: &str,
-    exceptions: &[Exception],
-    codes: &BTreeMap<String, Severity>,
-) -> bool {
-    codes.get(goal) == Some(&Severity::Routine)
+/// Whether the goal's findings raise no warning, because of the goal or of a mute.
+pub fn is_goal_muted(goal: &str, exceptions: &[Exception], warning_goals: &[String]) -> bool {
+    !warning_goals.iter().any(|name| name == goal)
         || find_mute(&goal_mute_name(goal), exceptions).is_some()
 }
 

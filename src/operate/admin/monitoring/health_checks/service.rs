@@ -2,15 +2,13 @@
 
 use super::{HealthInputs, MAX_NAMES, Problem, summarize_names};
 use std::collections::BTreeMap;
+use std::time::Duration;
 use trued_api_types::RoleCount;
-use trued_db::serving::pushes::RecentPushCounts;
 use trued_model::grant::Role;
-use trued_model::humanize::{format_list, format_list_with};
+use trued_model::humanize::{format_duration, format_list, format_list_with};
 
-/// Minimum number of aborted pushes for `REQUESTS_FAILING`. They must also be at least one in
-/// [`ABORTED_PUSH_RATIO`] of the finished pushes.
-const MIN_ABORTED_PUSHES: i64 = 5;
-const ABORTED_PUSH_RATIO: i64 = 50;
+/// Leaves time for a renewal that needs people, such as a request to a certificate authority.
+const CERTIFICATE_NOTICE: Duration = Duration::from_hours(14 * 24);
 
 const RESTART_HINT: &str = "restart it, or remove it with trued component revoke NAME";
 
@@ -51,21 +49,29 @@ pub(super) fn database_down(inputs: &HealthInputs<'_>) -> Option<Problem> {
     Some(Problem::new(message, hint))
 }
 
-/// Reports what keeps failing according to the routers, and a high rate of aborted pushes.
-///
-/// Each client only sees its own retry message, so widespread failures must be reported here.
+/// Reports what the routers have measured. Each client sees only its own failure.
 pub(super) fn requests_failing(inputs: &HealthInputs<'_>) -> Option<Problem> {
-    let RecentPushCounts { closed, aborted } = inputs.recent_pushes;
-    let mut messages = inputs.failures.to_vec();
-    if aborted >= MIN_ABORTED_PUSHES && aborted * ABORTED_PUSH_RATIO >= closed {
-        messages.push(format!(
-            "{aborted} of the last {closed} pushes were aborted: too few replicas voted or \
-             committed"
-        ));
+    let hint = "run trued fileserver list, then check that router's log and network";
+    let message = format_list_with(inputs.failures, MAX_NAMES, "; ");
+    (!inputs.failures.is_empty()).then(|| Problem::new(message, hint))
+}
+
+/// Clients end the handshake themselves, so no router counts these failures.
+pub(super) fn certificate_expiring(inputs: &HealthInputs<'_>) -> Option<Problem> {
+    let HealthInputs { certificates, now, .. } = *inputs;
+    let (_, first_expiry) = certificates.first()?;
+    let has_expired = *first_expiry <= now;
+    let until = if has_expired { now } else { now + CERTIFICATE_NOTICE };
+    let affected = certificates.iter().filter(|(_, expiry)| *expiry <= until);
+    let names = summarize_names(affected.map(|(name, _)| name.as_str()))?;
+    let hint = "replace the certificate's files; no restart is needed";
+    if !has_expired {
+        let left = format_duration(first_expiry.since(now));
+        let message = format!("the TLS certificate of {names} expires in {left}");
+        return Some(Problem::new(message, hint));
     }
-    let hint = "run trued fileserver list, then check the router logs for replicas that fail to \
-         read, vote or commit";
-    (!messages.is_empty()).then(|| Problem::new(format_list_with(&messages, MAX_NAMES, "; "), hint))
+    let problem = Problem::new(format!("the TLS certificate of {names} has expired"), hint);
+    Some(Problem { is_escalated: true, ..problem.impact("its HTTPS clients fail") })
 }
 
 /// Reports a slow database, and the components that recently rejected Git clients, by limit.

@@ -85,7 +85,7 @@ fn stale_goal_is_warning() {
         ..facts(&[stale], &empty_backlog, &[])
     });
     assert_eq!(warn.level, HealthLevel::Warning);
-    assert_eq!(warn.codes, ["GOAL_STALE"]);
+    assert_eq!(warn.codes, ["GOAL_BROKEN"]);
     assert!(warn.details[0].hint.starts_with("timed out; trued goal show a"), "{:?}", warn.details);
 }
 
@@ -232,22 +232,41 @@ fn database_down_explains_impact() {
 }
 
 #[test]
-fn failing_pushes_are_reported_above_threshold() {
-    let empty_backlog = BacklogCounts::default();
-    let health = |aborted, ended| {
-        report(&HealthInputs {
-            recent_pushes: RecentPushCounts { closed: ended, aborted },
-            ..facts(&[], &empty_backlog, &[])
-        })
+fn certificate_warns_two_weeks_ahead_and_its_mute_does_not_hide_the_expiry() {
+    let none = BacklogCounts::default();
+    let expiry = Timestamp::EPOCH + Duration::from_hours(30 * 24);
+    let health = |hours_left: u64, exceptions: &[Exception]| {
+        let certificates =
+            &[("rt-1".to_owned(), expiry), ("rt-2".to_owned(), expiry + STALLED_AFTER)];
+        let now = expiry - Duration::from_hours(hours_left);
+        report(&HealthInputs { certificates, exceptions, now, ..facts(&[], &none, &[]) })
     };
-    let failing = health(5, 250);
-    assert_eq!(failing.level, HealthLevel::Warning);
-    assert_eq!(failing.codes, ["REQUESTS_FAILING"]);
-    let message = "5 of the last 250 pushes were aborted: too few replicas voted or committed";
-    assert_eq!(failing.details[0].message, message);
-    for (aborted, ended) in [(0, 0), (4, 4), (5, 251)] {
-        assert!(health(aborted, ended).codes.is_empty(), "{aborted} of {ended}");
-    }
+    let muted = [mute("CERTIFICATE_EXPIRING", Some(expiry + STALLED_AFTER))];
+    assert_eq!(health(14 * 24 + 1, &[]).level, HealthLevel::Ok);
+    assert_eq!(health(14 * 24, &[]).level, HealthLevel::Warning);
+    assert_eq!(health(1, &muted).level, HealthLevel::Ok);
+    let expired = health(0, &muted);
+    assert_eq!(expired.level, HealthLevel::Error);
+    assert_eq!(expired.details[0].message, "the TLS certificate of rt-1 has expired");
+}
+
+#[test]
+fn database_that_can_lose_a_commit_warns_until_that_is_muted() {
+    let none = BacklogCounts::default();
+    let database_risks = &["fsync is off".to_owned()];
+    let inputs = HealthInputs { database_risks, ..facts(&[], &none, &[]) };
+    assert_eq!(report(&inputs).codes, ["DATABASE_UNSAFE"]);
+    let exceptions = &[mute("DATABASE_UNSAFE", Some(Timestamp::from_millis(9)))];
+    assert_eq!(report(&HealthInputs { exceptions, ..inputs }).level, HealthLevel::Ok);
+}
+
+#[test]
+fn mute_of_a_retired_code_applies_to_its_successor() {
+    let none = BacklogCounts::default();
+    let exceptions = &[mute("GOAL_STALE", Some(Timestamp::from_millis(9)))];
+    let inputs = HealthInputs { overdue_goals: &["a".to_owned()], ..facts(&[], &none, &[]) };
+    assert_eq!(report(&inputs).codes, ["GOAL_BROKEN"]);
+    assert_eq!(report(&HealthInputs { exceptions, ..inputs }).level, HealthLevel::Ok);
 }
 
 #[test]
@@ -315,7 +334,7 @@ fn muted_codes_are_listed_and_last_replica_cannot_be_muted() {
         })
     };
     let quiet = health(&[
-        mute("GOAL_INVALID", Some(Timestamp::from_millis(9))),
+        mute("GOAL_BROKEN", Some(Timestamp::from_millis(9))),
         mute("REDIS_DOWN", Some(Timestamp::from_millis(9))),
     ]);
     assert_eq!(quiet.level, HealthLevel::Ok);
@@ -323,10 +342,10 @@ fn muted_codes_are_listed_and_last_replica_cannot_be_muted() {
     assert_eq!(quiet.details.len(), 0);
     let muted_entry: Vec<_> =
         quiet.muted.iter().map(|item| (item.code.as_str(), item.message.as_deref())).collect();
-    assert_eq!(muted_entry, [("GOAL_INVALID", Some(message)), ("REDIS_DOWN", None)]);
+    assert_eq!(muted_entry, [("GOAL_BROKEN", Some(message)), ("REDIS_DOWN", None)]);
     assert_eq!(
-        health(&[mute("GOAL_INVALID", None)]).codes,
-        ["GOAL_INVALID"],
+        health(&[mute("GOAL_BROKEN", None)]).codes,
+        ["GOAL_BROKEN"],
         "a mute needs an expiry"
     );
     let counts = endangered();
@@ -400,7 +419,9 @@ fn muting_one_goal_does_not_mute_others() {
     let empty_backlog = BacklogCounts::default();
     let exceptions = [mute("GOAL_UNMET:a", Some(Timestamp::from_millis(9)))];
     let health = |goals: &[GoalStatus]| {
-        report(&HealthInputs { exceptions: &exceptions, ..facts(goals, &empty_backlog, &[]) })
+        let warning_goals = &["a".to_owned(), "b".to_owned()];
+        let inputs = facts(goals, &empty_backlog, &[]);
+        report(&HealthInputs { exceptions: &exceptions, warning_goals, ..inputs })
     };
     let quiet = health(&[goal("a", GoalState::Unmet, 2)]);
     assert_eq!(quiet.level, HealthLevel::Ok);
@@ -445,13 +466,25 @@ fn codes_follow_the_header_and_not_the_name() {
 }
 
 #[test]
-fn routine_findings_raise_no_warning() {
+fn findings_warn_only_if_their_goal_is_high_or_strict() {
     let none = BacklogCounts::default();
-    let level = |name| report(&facts(&[goal(name, GoalState::Unmet, 1)], &none, &[])).level;
-    for name in ["mirrors-fresh", "replicas-scrubbed", "replicas-packed", "backups-current"] {
-        assert_eq!(level(name), HealthLevel::Ok, "{name}");
+    let placement = "SELECT repository_id, fileserver_id FROM placements WHERE fileserver_id = 1";
+    let limit = "SELECT owner FROM owner_usage";
+    for (header, sql, level) in [
+        ("kind: placement", placement, HealthLevel::Ok),
+        ("kind: storage-limit", limit, HealthLevel::Ok),
+        ("severity: low", limit, HealthLevel::Ok),
+        ("severity: high", limit, HealthLevel::Warning),
+        ("kind: strict-placement\n-- severity: routine", placement, HealthLevel::Warning),
+    ] {
+        let text = format!("-- summary: A goal.\n-- {header}\n{sql};\n");
+        let engine = trued_goals::SqlEngine::Sqlite;
+        let parsed = trued_goals::Goal::parse("a.sql".as_ref(), &text, engine).unwrap();
+        let warning_goals = &Vec::from_iter(parsed.warns(Timestamp::EPOCH).then_some(parsed.name));
+        let goals = [goal("a", GoalState::Unmet, 1)];
+        let health = report(&HealthInputs { warning_goals, ..facts(&goals, &none, &[]) });
+        assert_eq!(health.level, level, "{header}");
     }
-    assert_eq!(level("mirrors-keep-up"), HealthLevel::Warning);
 }
 
 #[test]
@@ -467,8 +500,8 @@ fn routine_work_warns_when_it_keeps_failing_or_is_stuck() {
         report(&facts(&goals, &backlog, &[])).codes
     };
     assert!(codes(FindingState::Waiting, 0).is_empty());
-    assert_eq!(codes(FindingState::Waiting, 2), ["REPAIR_FAILING"]);
-    assert_eq!(codes(FindingState::Stuck, 0), ["REPOSITORY_STUCK"]);
+    assert_eq!(codes(FindingState::Waiting, 2), ["BACKLOG_STALLED"]);
+    assert_eq!(codes(FindingState::Stuck, 0), ["BACKLOG_STALLED"]);
 }
 
 #[test]
@@ -478,7 +511,7 @@ fn overdue_goal_is_stale_even_if_met() {
     let goals = [goal("a", GoalState::Met, 0)];
     let health = report(&HealthInputs { overdue_goals: &overdue, ..facts(&goals, &none, &[]) });
     assert_eq!(health.level, HealthLevel::Warning);
-    assert_eq!(health.codes, ["GOAL_STALE"]);
+    assert_eq!(health.codes, ["GOAL_BROKEN"]);
     assert!(
         health.details[0].message.starts_with("a: missed several scheduled evaluations"),
         "{:?}",
@@ -511,12 +544,12 @@ fn unapplied_edit_is_invalid_or_waits_for_confirmation() {
     };
     let waiting = health("it deletes", Some("trued apply a.sql".into()));
     assert_eq!(waiting.level, HealthLevel::Warning);
-    assert_eq!(waiting.codes, ["GOALS_PENDING"]);
+    assert_eq!(waiting.codes, ["GOAL_BROKEN"]);
     let invalid = health("goals/a.sql:7:12: no", None);
-    assert_eq!(invalid.codes, ["GOAL_INVALID"]);
+    assert_eq!(invalid.codes, ["GOAL_BROKEN"]);
     let raised = &invalid.details[0];
     assert_eq!(raised.message, "the saved files are invalid, and were not applied");
-    assert_eq!(raised.hint, "goals/a.sql:7:12: no; docs/runbook/GOAL_INVALID.md");
+    assert_eq!(raised.hint, "goals/a.sql:7:12: no; docs/runbook/GOAL_BROKEN.md");
 }
 
 #[test]
@@ -525,8 +558,8 @@ fn file_in_force_that_cannot_be_parsed_is_a_warning() {
     let errors = BTreeMap::from([("repairs/a.toml".to_owned(), "repairs/a.toml:7: no".to_owned())]);
     let health = report(&HealthInputs { definition_errors: &errors, ..facts(&[], &none, &[]) });
     assert_eq!(health.level, HealthLevel::Warning);
-    assert_eq!(health.codes, ["GOAL_INVALID"]);
-    assert_eq!(health.details[0].hint, "repairs/a.toml:7: no; docs/runbook/GOAL_INVALID.md");
+    assert_eq!(health.codes, ["GOAL_BROKEN"]);
+    assert_eq!(health.details[0].hint, "repairs/a.toml:7: no; docs/runbook/GOAL_BROKEN.md");
 }
 
 #[test]
@@ -542,8 +575,8 @@ fn hint_for_stale_goal_starts_with_its_error() {
         ..goal("a", GoalState::Unknown, 0)
     };
     let late = health(&[late]);
-    let hint = "timed out; trued goal show a; docs/runbook/GOAL_STALE.md";
-    assert_eq!(late.code.as_str(), "GOAL_STALE");
+    let hint = "timed out; trued goal show a; docs/runbook/GOAL_BROKEN.md";
+    assert_eq!(late.code.as_str(), "GOAL_BROKEN");
     assert_eq!(late.hint.as_str(), hint);
 }
 

@@ -2,8 +2,7 @@
 
 use crate::forecasts::{self, Outlook};
 use crate::monitoring::health_checks::{
-    FAILURE_REPORT_WINDOW, KEY_ERROR_WINDOW, PUSH_FAILURE_WINDOW, SATURATION_WINDOW, StalledRepair,
-    gather,
+    FAILURE_REPORT_WINDOW, KEY_ERROR_WINDOW, SATURATION_WINDOW, StalledRepair, gather,
 };
 use crate::state::Admin;
 use crate::{UnappliedEdit, liveness};
@@ -14,7 +13,7 @@ use trued_db::access::component_status::{key_updates, request_failures, saturati
 use trued_db::reconcile::{circuit_breakers, goals};
 use trued_db::report::BacklogCounts;
 use trued_db::report::rows::RepositoryCounts;
-use trued_db::serving::pushes::{self, RecentPushCounts};
+use trued_db::serving::pushes;
 use trued_db::storage::inventory;
 use trued_db::storage::records;
 use trued_db::topology::drains::{self, Drain};
@@ -83,7 +82,7 @@ pub(super) struct RepositoryFacts {
     pub(super) unrecorded: Vec<String>,
     /// Repositories with a replica that is ahead of the database.
     pub(super) ahead: Vec<String>,
-    pub(super) recent_pushes: RecentPushCounts,
+    pub(super) unsaved_since: Option<Timestamp>,
     pub(super) failures: Vec<String>,
     pub(super) stalled: Vec<StalledRepair>,
 }
@@ -101,7 +100,7 @@ impl RepositoryFacts {
             interrupted: gather::interrupted_creations(db).await?,
             unrecorded: records::unrecorded(db).await?,
             ahead: pushes::repositories_ahead_of_database(db).await?,
-            recent_pushes: pushes::recent_counts(db, now - PUSH_FAILURE_WINDOW).await?,
+            unsaved_since: gather::unsaved_since(admin, now).await?,
             failures: request_failures::since(db, now - FAILURE_REPORT_WINDOW).await?,
             stalled: gather::stalled(db, backlog).await?,
         })

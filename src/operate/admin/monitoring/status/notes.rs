@@ -12,7 +12,7 @@ const MAX_NAMES: usize = 3;
 
 /// Returns the warnings about this process's database and goal connections.
 pub(super) fn of_process(admin: &Admin) -> Vec<String> {
-    let mut notes = admin.db.health().warnings;
+    let mut notes = Vec::from_iter(admin.db.health().note.map(str::to_owned));
     notes.extend(admin.source.note().map(str::to_owned));
     notes
 }

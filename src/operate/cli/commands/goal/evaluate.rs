@@ -187,6 +187,7 @@ mod tests {
         GoalSummary {
             group: trued_api_types::GoalGroup::Own,
             no_subjects: false,
+            warns: true,
             slowed_to_ms: None,
             name: "a".into(),
             state,

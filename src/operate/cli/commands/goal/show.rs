@@ -204,6 +204,7 @@ mod tests {
         GoalSummary {
             group: GoalGroup::Own,
             no_subjects: false,
+            warns: true,
             slowed_to_ms: None,
             name: name.into(),
             state: GoalState::Unknown,

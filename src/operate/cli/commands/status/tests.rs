@@ -19,6 +19,7 @@ fn status() -> FleetStatus {
     let goal = |name: &str, state, findings, error: Option<&str>| GoalSummary {
         group: trued_api_types::GoalGroup::Own,
         no_subjects: false,
+        warns: true,
         slowed_to_ms: None,
         name: name.into(),
         state,
@@ -103,6 +104,7 @@ fn status() -> FleetStatus {
             muted: vec![],
         },
         exceptions: vec![],
+        refused_owners: Vec::new(),
         notes: Vec::new(),
     }
 }
@@ -300,6 +302,7 @@ fn warning_without_code_names_its_goals() {
     assert!(text.contains(causes), "{text}");
     report.goals.truncate(2);
     report.goals[1].severity = Some(Severity::Routine);
+    report.goals[1].warns = false;
     assert!(
         render(&report, Timestamp::from_secs(39)).contains(" ago\nUP "),
         "routine work is no cause"
@@ -311,6 +314,7 @@ fn routine_work_is_collapsed_and_exits_with_zero() {
     let mut report = status();
     report.goals.truncate(2);
     report.goals[1].severity = Some(Severity::Routine);
+    report.goals[1].warns = false;
     report.backlog.routine = 3;
     report.health.level = HealthLevel::Ok;
     let text = render(&report, Timestamp::from_secs(39));
@@ -490,14 +494,14 @@ fn json_format_is_stable() {
         r#""cache_hits":100,"shed":0,"pushes":8},"revision":0,"revision_is_new":false,"#,
         r#""goals":[{"name":"racks-differ","group":"own","state":"met","#,
         r#""findings":0,"is_lower_bound":false,"evaluated_at":1000,"duration_ms":2,"error":null,"#,
-        r#""severity":null},"#,
+        r#""severity":null,"warns":true},"#,
         r#"{"name":"replicas-match","group":"own","state":"unmet","findings":3,"#,
         r#""is_lower_bound":true,"evaluated_at":1000,"duration_ms":2,"error":null,"#,
-        r#""severity":null},"#,
+        r#""severity":null,"warns":true},"#,
         r#"{"name":"replicas-suffice","group":"own","#,
         r#""state":"unknown","findings":0,"is_lower_bound":false,"evaluated_at":1000,"#,
         r#""duration_ms":2,"error":"timeout 30s","#,
-        r#""severity":null}],"backlog":{"total":3,"waiting":1,"ready":0,"#,
+        r#""severity":null,"warns":true}],"backlog":{"total":3,"waiting":1,"ready":0,"#,
         r#""running":2,"held":0,"stuck":0,"routine":0,"oldest_seconds":70},"forecasts":[],"#,
         r#""fileservers":[{"name":"fs-1","rack":"rack-1","intent":"serve","health":"online","#,
         r#""counts_for_replication":true,"replicas":1200,"disk_used":1,"disk_free":2,"#,
@@ -505,7 +509,7 @@ fn json_format_is_stable() {
         r#""health":"offline","counts_for_replication":false,"replicas":1200,"disk_used":1,"#,
         r#""disk_free":2,"weight":100,"labels":{}}],"components":[],"drains":[],"breakers":[],"#,
         r#""backpressure":null,"health":{"level":"HEALTH_WARN","codes":["FILESERVER_DOWN"],"#,
-        r#""details":[]},"exceptions":[],"notes":[]}"#,
+        r#""details":[]},"refused_owners":[],"exceptions":[],"notes":[]}"#,
     );
     assert_eq!(json, expected);
 }
