@@ -194,46 +194,6 @@ tests:
       - eval_time: 25m
         alertname: TruedDiskNearlyFull
         exp_alerts: []
-  - name: TruedRoutersFailing
-    interval: 1m
-    input_series:
-      - series: 'trued_router_reads_total{outcome="served"}'
-        values: '0+95x60'
-      - series: 'trued_router_reads_total{outcome="unavailable"}'
-        values: '0+5x30 150x30'
-      - series: 'trued_pushes_total{outcome="committed"}'
-        values: '0+10x60'
-    alert_rule_test:
-      - eval_time: 25m
-        alertname: TruedRoutersFailing
-        exp_alerts:
-          - exp_labels: { severity: page }
-            exp_annotations:
-              summary: "5% of reads or pushes are failing"
-              runbook: docs/runbook/REQUESTS_FAILING.md
-      - eval_time: 55m
-        alertname: TruedRoutersFailing
-        exp_alerts: []
-  - name: TruedRoutersFailing, when only pushes fail
-    interval: 1m
-    input_series:
-      - series: 'trued_router_reads_total{outcome="served"}'
-        values: '0+1000x60'
-      - series: 'trued_pushes_total{outcome="committed"}'
-        values: '0+5x60'
-      - series: 'trued_pushes_total{outcome="unavailable"}'
-        values: '0+5x30 150x30'
-    alert_rule_test:
-      - eval_time: 25m
-        alertname: TruedRoutersFailing
-        exp_alerts:
-          - exp_labels: { severity: page }
-            exp_annotations:
-              summary: "50% of reads or pushes are failing"
-              runbook: docs/runbook/REQUESTS_FAILING.md
-      - eval_time: 55m
-        alertname: TruedRoutersFailing
-        exp_alerts: []
   - name: TruedUnavailable
     interval: 1m
     input_series:
@@ -296,24 +256,6 @@ tests:
       - eval_time: 15m
         alertname: TruedBacklogStalled
         exp_alerts: []
-  - name: TruedGoalUnknown
-    interval: 1m
-    input_series:
-      - series: 'trued_goal_state{goal="racks-differ",state="unknown"}'
-        values: '0 1x29 0x10'
-      - series: 'trued_goal_state{goal="replicas-match",state="unknown"}'
-        values: '0x40'
-    alert_rule_test:
-      - eval_time: 20m
-        alertname: TruedGoalUnknown
-        exp_alerts:
-          - exp_labels: { severity: ticket, goal: racks-differ }
-            exp_annotations:
-              summary: "The state of goal racks-differ is unknown"
-              runbook: docs/runbook/GOAL_STALE.md
-      - eval_time: 35m
-        alertname: TruedGoalUnknown
-        exp_alerts: []
   - name: TruedDegraded
     interval: 1m
     input_series:
@@ -366,21 +308,21 @@ tests:
       - eval_time: 35m
         alertname: TruedBreakerOpen
         exp_alerts: []
-  - name: TruedGoalInvalid
+  - name: TruedGoalBroken
     interval: 1m
     input_series:
-      - series: 'trued_health_code{code="GOAL_INVALID",instance="ctl-1"}'
+      - series: 'trued_health_code{code="GOAL_BROKEN",instance="ctl-1"}'
         values: '0 1x29 0x10'
     alert_rule_test:
       - eval_time: 20m
-        alertname: TruedGoalInvalid
+        alertname: TruedGoalBroken
         exp_alerts:
           - exp_labels: { severity: ticket }
             exp_annotations:
-              summary: "A goal or repair file is invalid or awaits confirmation"
-              runbook: docs/runbook/GOAL_INVALID.md
+              summary: "A goal is invalid, keeps failing or awaits confirmation"
+              runbook: docs/runbook/GOAL_BROKEN.md
       - eval_time: 35m
-        alertname: TruedGoalInvalid
+        alertname: TruedGoalBroken
         exp_alerts: []
   - name: TruedBreakerOpen
     interval: 1m
@@ -400,24 +342,6 @@ tests:
       - eval_time: 35m
         alertname: TruedBreakerOpen
         exp_alerts: []
-  - name: TruedStuck
-    interval: 1m
-    input_series:
-      - series: 'trued_backlog_findings{state="stuck"}'
-        values: '0 3x29 0x10'
-      - series: 'trued_health_code{code="REPOSITORY_STUCK",instance="ctl-1"}'
-        values: '0 1x29 0x10'
-    alert_rule_test:
-      - eval_time: 20m
-        alertname: TruedStuck
-        exp_alerts:
-          - exp_labels: { severity: ticket }
-            exp_annotations:
-              summary: "3 findings are stuck and need operator attention"
-              runbook: docs/runbook/REPOSITORY_STUCK.md
-      - eval_time: 35m
-        alertname: TruedStuck
-        exp_alerts: []
   - name: TruedFileserverDown
     interval: 1m
     input_series:
@@ -435,24 +359,6 @@ tests:
               runbook: docs/runbook/FILESERVER_DOWN.md
       - eval_time: 50m
         alertname: TruedFileserverDown
-        exp_alerts: []
-  - name: TruedStuck, resolved by a mute
-    interval: 1m
-    input_series:
-      - series: 'trued_backlog_findings{state="stuck"}'
-        values: '0 3x60'
-      - series: 'trued_health_code{code="REPOSITORY_STUCK",instance="ctl-1"}'
-        values: '0 1x29 0x30'
-    alert_rule_test:
-      - eval_time: 20m
-        alertname: TruedStuck
-        exp_alerts:
-          - exp_labels: { severity: ticket }
-            exp_annotations:
-              summary: "3 findings are stuck and need operator attention"
-              runbook: docs/runbook/REPOSITORY_STUCK.md
-      - eval_time: 35m
-        alertname: TruedStuck
         exp_alerts: []
   - name: TruedFileserverDown, resolved by a mute
     interval: 1m
@@ -472,7 +378,7 @@ tests:
       - eval_time: 80m
         alertname: TruedFileserverDown
         exp_alerts: []
-  - name: TruedSaturated by shedding
+  - name: TruedSaturated
     interval: 1m
     input_series:
       - series: 'trued_health_code{code="SATURATED",instance="ctl-1"}'
@@ -483,28 +389,62 @@ tests:
         exp_alerts:
           - exp_labels: { severity: ticket }
             exp_annotations:
-              summary: "Git requests have been queued or rejected for 15 minutes"
+              summary: "Git requests have been rejected for 15 minutes"
               runbook: docs/runbook/SATURATED.md
       - eval_time: 30m
         alertname: TruedSaturated
         exp_alerts: []
-  - name: TruedSaturated by a standing queue, but not by bursts
+  - name: TruedRoutersFailing
     interval: 1m
     input_series:
-      - series: 'trued_fileserver_admission_waiting{fileserver="fs-1",instance="ctl-1"}'
-        values: '0 9x29 0 9x2 0 9x2 0 9x2 0 9x2 0 9x2 0 9x2 0'
-      - series: 'trued_fileserver_admission_waiting{fileserver="fs-1",instance="ctl-2"}'
-        values: '0 9x29 0x24'
-      - series: 'trued_fileserver_admission_waiting{fileserver="fs-2",instance="ctl-1"}'
-        values: '0x29 9x2 0 9x2 0 9x2 0 9x2 0 9x2 0 9x2 0 0'
+      - series: 'trued_health_code{code="REQUESTS_FAILING"}'
+        values: '0 1x9 0x10'
     alert_rule_test:
-      - eval_time: 25m
-        alertname: TruedSaturated
+      - eval_time: 8m
+        alertname: TruedRoutersFailing
+        exp_alerts:
+          - exp_labels: { severity: page }
+            exp_annotations:
+              summary: "Reads or pushes are failing"
+              runbook: docs/runbook/REQUESTS_FAILING.md
+      - eval_time: 15m
+        alertname: TruedRoutersFailing
+        exp_alerts: []
+  - name: TruedHealthError, until another alert pages
+    interval: 1m
+    input_series:
+      - series: 'trued_health_level{level="HEALTH_ERR"}'
+        values: '0 1x20'
+      - series: 'trued_health_code{code="NO_REPLICA"}'
+        values: '0x10 1x10'
+    alert_rule_test:
+      - eval_time: 8m
+        alertname: TruedHealthError
+        exp_alerts:
+          - exp_labels: { severity: page }
+            exp_annotations:
+              summary: "trued status shows HEALTH_ERR"
+              runbook: docs/runbook/HEALTH_NOT_OK.md
+      - eval_time: 15m
+        alertname: TruedHealthError
+        exp_alerts: []
+  - name: TruedHealthWarning, until another alert covers it
+    interval: 1m
+    input_series:
+      - series: 'trued_health_level{level="HEALTH_WARN"}'
+        values: '0 1x60'
+      - series: 'trued_health_code{code="GOAL_BROKEN"}'
+        values: '0x40 1x20'
+      - series: 'trued_repositories{availability="healthy"}'
+        values: '5x60'
+    alert_rule_test:
+      - eval_time: 35m
+        alertname: TruedHealthWarning
         exp_alerts:
           - exp_labels: { severity: ticket }
             exp_annotations:
-              summary: "Git requests have been queued or rejected for 15 minutes"
-              runbook: docs/runbook/SATURATED.md
-      - eval_time: 52m
-        alertname: TruedSaturated
+              summary: "trued status shows HEALTH_WARN"
+              runbook: docs/runbook/HEALTH_NOT_OK.md
+      - eval_time: 50m
+        alertname: TruedHealthWarning
         exp_alerts: []

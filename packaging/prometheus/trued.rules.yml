@@ -98,35 +98,20 @@ groups:
           runbook: docs/runbook/DISK_NEARLY_FULL.md
 
       - alert: TruedRoutersFailing
-        expr: |
-          (
-            sum(rate(trued_router_reads_total{outcome=~"unavailable|broken"}[10m]))
-              / sum(rate(trued_router_reads_total[10m])) > 0.02
-          ) or (
-            sum(rate(trued_pushes_total{outcome=~"unavailable|aborted|unknown"}[10m]))
-              / sum(rate(trued_pushes_total[10m])) > 0.02
-          )
+        expr: max(trued_health_code{code="REQUESTS_FAILING"}) == 1
         for: 5m
         labels: { severity: page }
         annotations:
-          summary: "{{ $value | humanizePercentage }} of reads or pushes are failing"
+          summary: "Reads or pushes are failing"
           runbook: docs/runbook/REQUESTS_FAILING.md
 
       - alert: TruedBacklogStalled
-        expr: max(trued_health_code{code=~"BACKLOG_STALLED|REPAIR_FAILING|BACKUP_STORE_DOWN|BACKUP_STORE_REPLACED|RECOVERY_KEY_MISSING|HEALING_PAUSED"}) == 1
+        expr: max(trued_health_code{code=~"BACKLOG_STALLED|BACKUP_STORE_DOWN|BACKUPS_BEHIND|RECOVERY_KEY_MISSING|HEALING_PAUSED"}) == 1
         for: 5m
         labels: { severity: ticket }
         annotations:
           summary: "Repairs make no progress or keep failing"
           runbook: docs/runbook/BACKLOG_STALLED.md
-
-      - alert: TruedGoalUnknown
-        expr: max by (goal) (trued_goal_state{state="unknown"}) == 1
-        for: 15m
-        labels: { severity: ticket }
-        annotations:
-          summary: "The state of goal {{ $labels.goal }} is unknown"
-          runbook: docs/runbook/GOAL_STALE.md
 
       # Without a count of repositories, none of the codes for redundancy can be raised.
       - alert: TruedDegraded
@@ -139,13 +124,13 @@ groups:
           summary: "Repositories have too few healthy replicas, or cannot be counted"
           runbook: docs/runbook/REPOSITORY_DEGRADED.md
 
-      - alert: TruedGoalInvalid
-        expr: max(trued_health_code{code=~"GOAL_INVALID|GOALS_PENDING"}) == 1
+      - alert: TruedGoalBroken
+        expr: max(trued_health_code{code="GOAL_BROKEN"}) == 1
         for: 15m
         labels: { severity: ticket }
         annotations:
-          summary: "A goal or repair file is invalid or awaits confirmation"
-          runbook: docs/runbook/GOAL_INVALID.md
+          summary: "A goal is invalid, keeps failing or awaits confirmation"
+          runbook: docs/runbook/GOAL_BROKEN.md
 
       - alert: TruedBreakerOpen
         expr: max(trued_health_code{code=~"BREAKER_OPEN|CONTROLLER_PARTITIONED|GOALS_UNCONFIRMED"}) == 1
@@ -155,14 +140,6 @@ groups:
           summary: "A circuit breaker is blocking repairs and awaits review"
           runbook: docs/runbook/BREAKER_OPEN.md
 
-      - alert: TruedStuck
-        expr: max(trued_backlog_findings{state="stuck"}) > 0 and max(trued_health_code{code="REPOSITORY_STUCK"}) == 1
-        for: 15m
-        labels: { severity: ticket }
-        annotations:
-          summary: "{{ $value }} findings are stuck and need operator attention"
-          runbook: docs/runbook/REPOSITORY_STUCK.md
-
       - alert: TruedFileserverDown
         expr: max(trued_fileservers{health="offline"}) > 0 and max(trued_health_code{code="FILESERVER_DOWN"}) == 1
         for: 30m
@@ -171,14 +148,32 @@ groups:
           summary: "{{ $value }} fileservers are offline"
           runbook: docs/runbook/FILESERVER_DOWN.md
 
-      # Shedding raises SATURATED. Queueing is normal during a burst, so it counts only if one
-      # fileserver's queue does not empty.
       - alert: TruedSaturated
-        expr: |
-          max(trued_health_code{code="SATURATED"}) == 1
-            or max(min_over_time(trued_fileserver_admission_waiting[5m])) > 0
+        expr: max(trued_health_code{code="SATURATED"}) == 1
         for: 15m
         labels: { severity: ticket }
         annotations:
-          summary: "Git requests have been queued or rejected for 15 minutes"
+          summary: "Git requests have been rejected for 15 minutes"
           runbook: docs/runbook/SATURATED.md
+
+      # The last two cover whatever `trued status` reports and no other alert does.
+      - alert: TruedHealthError
+        expr: |
+          max(trued_health_level{level="HEALTH_ERR"}) == 1
+            unless on ()
+              ALERTS{alertname=~"Trued.+", alertname!="TruedHealthError", severity="page"}
+        for: 5m
+        labels: { severity: page }
+        annotations:
+          summary: "trued status shows HEALTH_ERR"
+          runbook: docs/runbook/HEALTH_NOT_OK.md
+
+      - alert: TruedHealthWarning
+        expr: |
+          max(trued_health_level{level="HEALTH_WARN"}) == 1
+            unless on () ALERTS{alertname=~"Trued.+", alertname!="TruedHealthWarning"}
+        for: 30m
+        labels: { severity: ticket }
+        annotations:
+          summary: "trued status shows HEALTH_WARN"
+          runbook: docs/runbook/HEALTH_NOT_OK.md
