@@ -8,16 +8,14 @@
 //! A row that does not push runs twice against the router, so every request is compared with a cold
 //! and with a warm fetch cache.
 
-pub mod http_backend;
-
 use crate::push::wait_for_identical_refs;
 use crate::router::clone_url;
 use crate::traffic::operation_log;
-use http_backend::HttpBackend;
 use std::cell::RefCell;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use trued_model::traffic::{self, CacheResult};
+use trued_testkit::http_backend::{self, HttpBackend, isolated};
 use trued_testkit::source::references;
 use trued_testkit::ssh::{SshClient, require_openssh};
 use trued_testkit::up::LocalFleet;
@@ -240,14 +238,4 @@ fn run(script: &str, fixtures: &Path, url: &str, environment: &[(&str, &str)]) -
         stdout: text(&output.stdout),
         stderr: text(&output.stderr),
     }
-}
-
-/// Builds a command that ignores the user's locale, proxies and git configuration.
-fn isolated(program: &str) -> Command {
-    let mut command = Command::new(program);
-    command
-        .env_clear()
-        .env("PATH", std::env::var_os("PATH").unwrap())
-        .env("GIT_CONFIG_NOSYSTEM", "1");
-    command
 }

@@ -19,6 +19,7 @@ pub mod git;
 pub mod goals;
 pub mod history;
 pub mod http;
+pub mod http_backend;
 pub mod jwt;
 pub mod markdown;
 pub mod mtls;

@@ -21,9 +21,14 @@ pub struct HttpBackend {
 
 impl HttpBackend {
     pub fn start(root: &Path) -> Self {
-        let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
-        let listener = runtime.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).unwrap();
-        let url = format!("http://{}", listener.local_addr().unwrap());
+        Self::start_on(root, "127.0.0.1")
+    }
+
+    pub fn start_on(root: &Path, ip: &str) -> Self {
+        let runtime =
+            Builder::new_multi_thread().worker_threads(1).enable_all().build().expect("serve git");
+        let listener = runtime.block_on(tokio::net::TcpListener::bind((ip, 0))).expect("serve git");
+        let url = format!("http://{}", listener.local_addr().expect("serve git"));
         let app = axum::Router::new().fallback(run_cgi).with_state(root.to_path_buf());
         runtime.spawn(async move { axum::serve(listener, app).await });
         Self { url, _runtime: runtime }
@@ -32,11 +37,14 @@ impl HttpBackend {
 
 async fn run_cgi(State(root): State<PathBuf>, request: Request) -> Response {
     let (parts, body) = request.into_parts();
-    let mut input = tempfile::tempfile().unwrap();
-    input.write_all(&axum::body::to_bytes(body, usize::MAX).await.unwrap()).unwrap();
-    input.rewind().unwrap();
-    let header = |name: &str| parts.headers.get(name).map_or("", |value| value.to_str().unwrap());
-    let mut command = tokio::process::Command::from(super::isolated("git"));
+    let mut input = tempfile::tempfile().expect("serve git");
+    input
+        .write_all(&axum::body::to_bytes(body, usize::MAX).await.expect("serve git"))
+        .expect("serve git");
+    input.rewind().expect("serve git");
+    let header =
+        |name: &str| parts.headers.get(name).map_or("", |value| value.to_str().expect("serve git"));
+    let mut command = tokio::process::Command::from(isolated("git"));
     command.arg("http-backend").stdin(input).env("GIT_PROJECT_ROOT", root).envs([
         ("GIT_CONFIG_PARAMETERS", CONFIG),
         ("GIT_HTTP_EXPORT_ALL", "1"),
@@ -47,12 +55,14 @@ async fn run_cgi(State(root): State<PathBuf>, request: Request) -> Response {
         ("HTTP_CONTENT_ENCODING", header("content-encoding")),
         ("HTTP_GIT_PROTOCOL", header("git-protocol")),
     ]);
-    let mut output = command.output().await.unwrap().stdout;
+    let mut output = command.output().await.expect("serve git").stdout;
     let end = output.windows(4).position(|bytes| bytes == b"\r\n\r\n").expect("CGI headers");
     let body = output.split_off(end + 4);
     let mut response = Response::builder();
-    for (name, value) in
-        std::str::from_utf8(&output).unwrap().lines().filter_map(|line| line.split_once(": "))
+    for (name, value) in std::str::from_utf8(&output)
+        .expect("serve git")
+        .lines()
+        .filter_map(|line| line.split_once(": "))
     {
         response = if name == "Status" {
             response.status(&value[..3])
@@ -60,5 +70,15 @@ async fn run_cgi(State(root): State<PathBuf>, request: Request) -> Response {
             response.header(name, value)
         };
     }
-    response.body(Body::from(body)).unwrap()
+    response.body(Body::from(body)).expect("serve git")
+}
+
+/// Builds a command that ignores the user's locale, proxies and git configuration.
+pub fn isolated(program: &str) -> std::process::Command {
+    let mut command = std::process::Command::new(program);
+    command
+        .env_clear()
+        .env("PATH", std::env::var_os("PATH").expect("serve git"))
+        .env("GIT_CONFIG_NOSYSTEM", "1");
+    command
 }
