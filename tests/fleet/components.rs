@@ -29,7 +29,7 @@ pub const DATABASE: usize = COMPONENTS;
 pub const SHARED_SERVICES: usize = COMPONENTS + 1;
 /// Node index of the first agent; the other agents follow.
 pub const FIRST_AGENT: usize = CONTROLLERS + WORKERS + ROUTERS;
-const FIRST_ROUTER: usize = CONTROLLERS + WORKERS;
+pub const FIRST_ROUTER: usize = CONTROLLERS + WORKERS;
 /// Nodes with a proxy that can add latency: one worker and one router (to PostgreSQL), and the last
 /// agent (inbound).
 const PROXIED: [usize; 3] = [FIRST_ROUTER - 1, FIRST_AGENT - 1, COMPONENTS - 1];
@@ -59,10 +59,24 @@ pub struct ChaosFleet {
     faketime: Option<String>,
 }
 
-/// Returns a configuration with short schedules, leases and timeouts, so that an hour's recovery
-/// takes about 30 seconds. The test's own load must not count as a slow database.
-fn settings(directory: &Path, redis: &str, cached_routes: bool) -> String {
+/// The timing of a fleet.
+#[derive(Clone, Copy)]
+pub enum Schedules {
+    Quick { cached_routes: bool },
+    Default,
+}
+
+/// Returns the configuration. Quick schedules, leases and timeouts make an hour's recovery take
+/// about 30 seconds. The test's own load must not count as a slow database.
+fn settings(directory: &Path, redis: &str, schedules: Schedules) -> String {
     let directory = directory.display();
+    let shared = format!(
+        "[backpressure]\nmax_latency = \"1s\"\n\
+         [lfs]\nurl = \"{directory}/lfs\"\n[backup]\nurl = \"{directory}/backups\"\n"
+    );
+    let Schedules::Quick { cached_routes } = schedules else {
+        return format!("[redis]\nurl = \"{redis}\"\n{shared}");
+    };
     let max_stale = if cached_routes { "60s" } else { "0s" };
     format!(
         "[goals]\nschedule = \"*/5 * * * * *\"\n\
@@ -73,9 +87,7 @@ fn settings(directory: &Path, redis: &str, cached_routes: bool) -> String {
          lease = \"6s\"\nqueue_timeout = \"10s\"\nstall_timeout = \"3s\"\n[router]\n\
          hedge_listings = true\n\
          shutdown_grace = \"5s\"\n[route_cache]\n\
-         max_stale = \"{max_stale}\"\n[agent]\nscan_interval = \"3s\"\n\
-         [backpressure]\nmax_latency = \"1s\"\n\
-         [lfs]\nurl = \"{directory}/lfs\"\n[backup]\nurl = \"{directory}/backups\"\n"
+         max_stale = \"{max_stale}\"\n[agent]\nscan_interval = \"3s\"\n{shared}"
     )
 }
 
@@ -99,14 +111,14 @@ fn quick_repairs() -> DefinitionFiles {
 impl ChaosFleet {
     /// Starts the databases, then registers and starts every component. Returns `None` if
     /// PostgreSQL or Redis is not installed.
-    pub fn start(directory: &Path, faketime: Option<String>, cached_routes: bool) -> Option<Self> {
+    pub fn start(directory: &Path, faketime: Option<String>, schedules: Schedules) -> Option<Self> {
         let mut redis = Redis::prepare()?;
         let network = Network::create(COMPONENTS);
         network.hub().clone_into(&mut redis.address);
         redis.start();
         let database = FleetDatabase::start(directory, &network)?;
         let file = directory.join("trued.toml");
-        std::fs::write(&file, settings(directory, &redis.url(), cached_routes)).expect("written");
+        std::fs::write(&file, settings(directory, &redis.url(), schedules)).expect("written");
         for store in ["lfs", "backups"] {
             std::fs::create_dir(directory.join(store)).expect("create directory");
         }
@@ -123,7 +135,9 @@ impl ChaosFleet {
         };
         fleet.on_database(&["migrate"]);
         trued_testkit::write_recovery_key(directory);
-        fleet.policy().store(|_| quick_repairs());
+        if matches!(schedules, Schedules::Quick { .. }) {
+            fleet.policy().store(|_| quick_repairs());
+        }
         fleet.policy().install(&[
             (residency::PATH, residency::RULE),
             (storage_limit::PATH, storage_limit::GOAL),

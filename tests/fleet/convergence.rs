@@ -63,6 +63,20 @@ pub fn check_idle(fleet: &mut ChaosFleet, model: &Model) {
     });
 }
 
+/// Waits for the repacks that are due. Only its open finding repeats an interrupted one, and so
+/// deletes the packs that it had replaced.
+pub fn finish_repacks(fleet: &mut ChaosFleet, model: &Model) {
+    let open = "SELECT id FROM findings WHERE goal = 'replicas-packed'";
+    let due = fleet.database.query(open);
+    judge_waits(fleet, model, |fleet| {
+        wait_until("the repacks have finished", RECOVERY_TIMEOUT, || {
+            let left = fleet.database.query(open);
+            let is_done = !left.lines().any(|id| due.lines().any(|earlier| earlier == id));
+            if is_done { Ok(()) } else { Err(left) }
+        });
+    });
+}
+
 fn wait_until_nothing_is_open(fleet: &ChaosFleet) {
     let open = r"
         SELECT (SELECT count(*) FROM pushes WHERE state = 'open')

@@ -132,7 +132,7 @@ fn object_files(replica: &Path) -> Vec<(u64, PathBuf)> {
 }
 
 /// Flips a random bit of a replica's objects. Returns false if it has none.
-fn rot_any_file(replica: &Path, random: u64) -> bool {
+pub fn rot_any_file(replica: &Path, random: u64) -> bool {
     let files = object_files(replica);
     let file = files.get(index(random, files.len().max(1)));
     file.is_some_and(|(size, path)| flip_bit(path, random % (size * 8)).is_ok())

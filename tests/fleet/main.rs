@@ -18,12 +18,14 @@ mod database;
 mod disks;
 mod faults;
 mod git_wrapper;
+mod health_audit;
 mod ledger;
 mod leftovers;
 mod model;
 mod network;
 mod operations;
 mod promises;
+mod quiet_faults;
 mod residency;
 mod resources;
 mod rounds;
@@ -32,8 +34,9 @@ mod storage_limit;
 mod transport;
 
 use clients::Client;
-use components::{AGENTS, ChaosFleet};
+use components::{AGENTS, ChaosFleet, Schedules};
 use faults::{FaultInjector, FaultSchedule};
+use health_audit::HealthAudit;
 use model::Model;
 use operations::{Agenda, creation, policy};
 use promises::{Judge, MAX_UNREPORTED, Promise};
@@ -52,6 +55,9 @@ const CI_SEED: u64 = 39_680;
 const MAX_STORM_SECONDS: u64 = 120;
 /// A run at least this long must inject every selected fault kind.
 const LONG_RUN: Duration = secs(20 * 60);
+/// The intervals between evaluations.
+const QUICK_SCHEDULE: Duration = secs(5);
+const DEFAULT_SCHEDULE: Duration = secs(120);
 /// Default number of clients; override with `TRUED_TEST_CLIENTS`.
 const DEFAULT_CLIENTS: u64 = 6;
 
@@ -77,6 +83,10 @@ fn env_number(name: &str) -> Option<u64> {
     std::env::var(name).ok().and_then(|text| text.parse().ok())
 }
 
+fn has_all_faults() -> bool {
+    std::env::var_os("TRUED_TEST_ALL_FAULTS").is_some()
+}
+
 #[test]
 fn nothing_acknowledged_is_lost_whatever_fails() {
     let _machine = MACHINE.lock();
@@ -87,7 +97,7 @@ fn nothing_acknowledged_is_lost_whatever_fails() {
     let default_seed = if is_full_run() { new_seed } else { CI_SEED };
     let seed = env_number("TRUED_TEST_SEED").unwrap_or(default_seed);
     let duration = secs(env_number("TRUED_TEST_FLEET").unwrap_or(30));
-    let all = std::env::var_os("TRUED_TEST_ALL_FAULTS").is_some();
+    let all = has_all_faults();
     println!("TRUED_TEST_SEED={seed}");
     let directory = tempfile::tempdir().expect("create directory");
     let faketime = trued_testkit::process::faketime();
@@ -103,7 +113,9 @@ fn nothing_acknowledged_is_lost_whatever_fails() {
         trued_testkit::skip(&format!("the fault {kind:?} needs namespaces or libfaketime"));
     }
     let faketime = faketime.filter(|_| schedule.kinds.contains(&faults::FaultKind::ClockSkew));
-    let Some(mut fleet) = ChaosFleet::start(directory.path(), faketime, cached_routes) else {
+    let Some(mut fleet) =
+        ChaosFleet::start(directory.path(), faketime, Schedules::Quick { cached_routes })
+    else {
         return trued_testkit::skip("PostgreSQL or Redis is not installed");
     };
     let model = new_model(&fleet, MAX_UNREPORTED);
@@ -134,6 +146,24 @@ fn nothing_acknowledged_is_lost_whatever_fails() {
     );
 }
 
+/// Storms need short schedules, which could hide a fault that only a schedule finds.
+#[test]
+#[ignore = "runs with --full"]
+fn health_is_true_with_default_schedules() {
+    let _machine = MACHINE.lock();
+    if network::rerun_in_namespace("health_is_true_with_default_schedules") {
+        return;
+    }
+    let directory = tempfile::tempdir().expect("create directory");
+    let Some(fleet) = ChaosFleet::start(directory.path(), None, Schedules::Default) else {
+        return trued_testkit::skip("PostgreSQL or Redis is not installed");
+    };
+    let model = new_model(&fleet, MAX_UNREPORTED);
+    let mut audit = HealthAudit::start(&fleet, DEFAULT_SCHEDULE);
+    quiet_faults::run(&fleet, &model, &mut audit, DEFAULT_SCHEDULE);
+    report_summary(&model, &FaultInjector::default(), 0);
+}
+
 fn new_model(fleet: &ChaosFleet, max_unreported: Duration) -> Model {
     let roots = (1..=AGENTS).map(|n| fleet.disk(n).join("root")).collect();
     Model::new(Endpoints::register(fleet), Judge::new(max_unreported), roots)
@@ -158,6 +188,8 @@ fn run(
     // Until all replicas are healthy, not all of them vote on pushes.
     convergence::check_recovery(fleet, model, convergence::RECOVERY_TIMEOUT);
 
+    // Each audit waits for a minute, which CI cannot afford.
+    let mut health_audit = has_all_faults().then(|| HealthAudit::start(fleet, QUICK_SCHEDULE));
     let mut resources = ResourceMonitor::default();
     let round_count = duration.as_secs().div_ceil(MAX_STORM_SECONDS);
     for round in 0..round_count {
@@ -188,6 +220,7 @@ fn run(
                 }
             });
         });
+        convergence::finish_repacks(fleet, model);
         tune(fleet, model, QUICK_MAINTENANCE, false);
         if model.calm.holds() {
             convergence::check_idle(fleet, model);
@@ -195,13 +228,22 @@ fn run(
             resources.record_round(fleet);
         }
         rounds::audit(model, &mut clients);
+        if let Some(audit) = health_audit.as_mut().filter(|_| model.calm.holds()) {
+            audit.run(fleet, model);
+        }
         if !model.judge.violations().is_empty() {
             return;
         }
     }
     convergence::check_leftovers(fleet, model, convergence::RECOVERY_TIMEOUT);
     resources.check_growth(fleet, &model.judge);
-    history::assert_no_overlapping_attempts(&history::attempts(&fleet.database_url()));
+    if let Some(audit) = &mut health_audit {
+        quiet_faults::run(fleet, model, audit, QUICK_SCHEDULE);
+    }
+    // The history has the times of the database's clock.
+    if !faults.injected.contains_key(&faults::FaultKind::DatabaseClockStepped) {
+        history::assert_no_overlapping_attempts(&history::attempts(&fleet.database_url()));
+    }
     convergence::check_shutdown(fleet, model, faults.count());
 }
 

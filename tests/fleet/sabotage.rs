@@ -1,13 +1,16 @@
 //! Breaks each promise on a real fleet, behind the model's back, to show that its check notices.
 
 use super::clients::Client;
-use super::components::{CONTROLLERS, ChaosFleet, WORKERS};
+use super::components::{CONTROLLERS, ChaosFleet, FIRST_AGENT, Schedules, WORKERS};
 use super::convergence::{RECOVERY_TIMEOUT, check_leftovers, check_recovery};
+use super::health_audit::{Check, HealthAudit};
 use super::operations::{creation, lfs, reads, writes};
 use super::promises::Promise;
 use super::storage_limit::{self, Growth, await_growth};
-use super::{network, new_model, residency, rounds};
+use super::{network, new_model, quiet_faults, residency, rounds};
 use trued_testkit::{secs, wait_until};
+
+const QUICK: Schedules = Schedules::Quick { cached_routes: false };
 
 #[test]
 #[ignore = "runs with --full"]
@@ -17,7 +20,7 @@ fn each_check_notices_its_broken_promise() {
         return;
     }
     let directory = tempfile::tempdir().expect("create directory");
-    let Some(mut fleet) = ChaosFleet::start(directory.path(), None, false) else {
+    let Some(mut fleet) = ChaosFleet::start(directory.path(), None, QUICK) else {
         return trued_testkit::skip("PostgreSQL or Redis is not installed");
     };
     let model = new_model(&fleet, secs(1));
@@ -102,4 +105,44 @@ fn each_check_notices_its_broken_promise() {
     std::fs::remove_dir_all(&fleet.replicas(&id)[0].path).expect("remove a replica");
     check_recovery(&mut fleet, &model, secs(1));
     assert_eq!(newly_broken(), [Promise::Converges]);
+}
+
+#[test]
+#[ignore = "runs with --full"]
+fn each_check_of_the_health_audit_notices_its_fault() {
+    let _machine = super::MACHINE.lock();
+    if network::rerun_in_namespace("sabotage::each_check_of_the_health_audit_notices_its_fault") {
+        return;
+    }
+    let directory = tempfile::tempdir().expect("create directory");
+    let Some(mut fleet) = ChaosFleet::start(directory.path(), None, QUICK) else {
+        return trued_testkit::skip("PostgreSQL or Redis is not installed");
+    };
+    let model = new_model(&fleet, secs(1));
+    let mut audit = HealthAudit::start(&fleet, super::QUICK_SCHEDULE);
+    audit.add_idle(&model, 30);
+    audit.max_lag = secs(0);
+    audit.run(&fleet, &model);
+    assert_eq!(model.judge.violations(), []);
+    for worker in CONTROLLERS..CONTROLLERS + WORKERS {
+        fleet.kill(worker);
+    }
+    let failed = |audit: &mut HealthAudit, fleet: &ChaosFleet| {
+        let failures = audit.failed_checks(fleet, &model);
+        failures.into_iter().map(|(check, _)| check).collect::<Vec<_>>()
+    };
+
+    // The audit has ended with a commit, which nothing backs up or pulls now.
+    assert_eq!(failed(&mut audit, &fleet), [Check::BackupsRestore, Check::MirrorsAreCurrent]);
+    audit.max_lag = secs(3_600);
+    assert_eq!(failed(&mut audit, &fleet), []);
+
+    quiet_faults::delete_packs(&model.endpoints.backup_store);
+    assert_eq!(failed(&mut audit, &fleet), [Check::BackupsRestore]);
+
+    assert!(super::corruption::rot_any_file(&fleet.replicas("audit/idle0")[0].path, 1_000));
+    assert_eq!(failed(&mut audit, &fleet), [Check::DisksMatch, Check::BackupsRestore]);
+
+    fleet.kill(FIRST_AGENT - 1);
+    assert_eq!(failed(&mut audit, &fleet)[0], Check::RoutersServe);
 }
