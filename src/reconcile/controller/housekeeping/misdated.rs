@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use trued_db::reconcile::clock_state::{self, SCHEDULES, TimeColumns};
 use trued_model::Timestamp;
@@ -16,14 +17,17 @@ use crate::{ControllerContext, clock_check};
 const INTERVAL: Duration = Duration::from_mins(1);
 /// Time after which another controller takes over from a dead one. Longer than one page takes.
 const LEASE_TTL: Duration = Duration::from_mins(1);
+/// Time after a correction in which work that had read the wrong clock may still store a schedule.
+const LATE_WRITES: Duration = Duration::from_secs(30);
 
 pub(crate) async fn run(shared: Arc<ControllerContext>, stop: CancellationToken) {
     let mut lease = LeaderLease::new(&shared.database, "misdated", &shared.holder, LEASE_TTL);
     let mut ticker = Ticker::delayed(&stop);
     let due = || tokio::time::timeout(INTERVAL, shared.clock_check.corrections_due.notified());
+    let mut repeat_at = None;
     while ticker.tick_on(due()).await {
         if let Some(Err(error)) =
-            stop.run_until_cancelled(Box::pin(round(&shared, &mut lease))).await
+            stop.run_until_cancelled(Box::pin(round(&shared, &mut lease, &mut repeat_at))).await
         {
             let error = &error as &dyn std::error::Error;
             tracing::warn!(error, "cannot correct the times that a wrong clock recorded");
@@ -32,7 +36,12 @@ pub(crate) async fn run(shared: Arc<ControllerContext>, stop: CancellationToken)
     }
 }
 
-async fn round(shared: &ControllerContext, lease: &mut LeaderLease) -> trued_db::Result<()> {
+/// `repeat_at` is when the schedules are corrected once more.
+async fn round(
+    shared: &ControllerContext,
+    lease: &mut LeaderLease,
+    repeat_at: &mut Option<Instant>,
+) -> trued_db::Result<()> {
     let db = &shared.database;
     let time = clock_check::check(shared).await?;
     let now = time.now;
@@ -43,6 +52,11 @@ async fn round(shared: &ControllerContext, lease: &mut LeaderLease) -> trued_db:
     }
     if !time.is_right() {
         return Ok(());
+    }
+    if repeat_at.is_some_and(|at| at <= Instant::now())
+        && correct(shared, lease, SCHEDULES, future, now).await?
+    {
+        *repeat_at = None;
     }
     let mut pending = time.state.misdated;
     if pending.is_empty() && clock_state::has_future_work(db).await? {
@@ -63,6 +77,7 @@ async fn round(shared: &ControllerContext, lease: &mut LeaderLease) -> trued_db:
                 break;
             }
         }
+        *repeat_at = Some(Instant::now() + LATE_WRITES);
         tracing::info!(?misdated, "corrected the times that a wrong clock recorded");
         shared.trigger.evaluate(None);
     }
