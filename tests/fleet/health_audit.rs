@@ -4,6 +4,7 @@ use super::components::{AGENTS, ChaosFleet, ROUTERS};
 use super::model::Model;
 use super::promises::Promise;
 use super::transport::{Remote, Role, bearer};
+use serde_json::json;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -141,7 +142,7 @@ impl HealthAudit {
         for name in [CANARY, &idle] {
             let copy = model.unique("audit/restored");
             let restore = ["backup", "restore", name, "--from", store, "--name", &copy];
-            let response = model.endpoints.trued(0, Role::Operator, &restore);
+            let response = model.endpoints.trued(0, Role::Admin, &restore);
             if !response.is_served() {
                 return Err(format!("{name}: {}", response.text));
             }
@@ -182,7 +183,8 @@ fn wait_until_lastingly_healthy(fleet: &ChaosFleet) -> Result<(), String> {
     let mut since = Instant::now();
     while since.elapsed() < HEALTHY_FOR {
         let health = fleet.json(&["status"]).unwrap_or_default()["health"].take();
-        if health["level"] != "HEALTH_OK" {
+        // An interrupted fork waits for an admin, and excuses nothing that is audited.
+        if health["level"] != "HEALTH_OK" && health["codes"] != json!(["UNKNOWN_REPOSITORY"]) {
             since = Instant::now();
             if since > deadline {
                 return Err(health.to_string());

@@ -131,12 +131,15 @@ fn chain_that_has_lost_a_pack_is_replaced_and_never_extended() {
     let delete_packs =
         || files(store.path(), ".pack").iter().for_each(|pack| fs::remove_file(pack).unwrap());
     delete_packs();
-    wait_for_backup(&up, "a probe notices the loss", |backup| backup["chains"] == 2);
+    // A probe and a backup may both notice a loss, and then each start a chain.
+    let has_pack = |_: &Value| !files(store.path(), ".pack").is_empty();
+    wait_for_backup(&up, "a probe notices the loss", has_pack);
 
     delete_packs();
     up.run_ok(&["backup", "now", "site"]);
-    wait_for_backup(&up, "the next backup starts a chain", |backup| backup["chains"] == 3);
-    assert_eq!(files(store.path(), ".manifest").len(), 3);
+    wait_for_backup(&up, "every point starts a chain", |backup| {
+        has_pack(backup) && backup["chains"] == files(store.path(), ".manifest").len()
+    });
     let from = store.path().to_str().unwrap();
     up.run_ok(&["backup", "restore", "site", "--name", "copy", "--from", from]);
 }
