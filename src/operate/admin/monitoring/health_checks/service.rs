@@ -51,7 +51,7 @@ pub(super) fn database_down(inputs: &HealthInputs<'_>) -> Option<Problem> {
 
 /// Reports what the routers have measured. Each client sees only its own failure.
 pub(super) fn requests_failing(inputs: &HealthInputs<'_>) -> Option<Problem> {
-    let hint = "run trued fileserver list, then check that router's log and network";
+    let hint = "check that router's log and network, and run trued fileserver list";
     let message = format_list_with(inputs.failures, MAX_NAMES, "; ");
     (!inputs.failures.is_empty()).then(|| Problem::new(message, hint))
 }
