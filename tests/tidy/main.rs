@@ -160,6 +160,18 @@ fn without_help_examples(text: &str) -> String {
     kept
 }
 
+// A client controls how much the content API does, and its threads also answer heartbeats.
+#[test]
+fn content_api_touches_files_only_in_blocking_modules() {
+    let mut files = list(&["src/storage/agent/content"], ".rs");
+    files.retain(|file| !file.path.contains("/tests") && file.text.contains("async "));
+    let words = |line: &str| {
+        line.split(|c: char| !c.is_alphanumeric() && c != '_')
+            .any(|word| ["fs", "tempfile"].contains(&word))
+    };
+    assert_none(files.iter().flat_map(|file| file.find(words)));
+}
+
 // A renamed copy of a shipped goal must behave like the original.
 #[test]
 fn code_does_not_name_shipped_goals() {

@@ -13,7 +13,6 @@ mod files;
 mod gitmodules;
 mod history;
 mod merge;
-mod pack_view;
 mod process;
 mod reader;
 mod revisions;

@@ -1,17 +1,13 @@
 //! Streams the archive of a commit.
 
-use std::path::Path;
-use std::{fs, io};
-
 use futures::StreamExt as _;
 use trued_git::unusable_content;
 use trued_model::wire::content::{Answer, ArchiveFormat};
 use trued_model::wire::read::FailureKind;
 
-use super::process::{Process, interrupted};
-use super::scratch::Scratch;
+use super::process::Process;
+use super::scratch::{Contents, Scratch};
 use super::{Answered, MAX_PATH_LEN, QueryContext, QueryError};
-use crate::storage::sanitize::config_text;
 
 /// Digits of the commit's ID in the name of the top directory.
 const ID_DIGITS: usize = 7;
@@ -38,10 +34,7 @@ pub(super) async fn archive(
     let scratch = if context.hidden_refs.patterns().is_empty() {
         None
     } else {
-        let scratch = Scratch::create(context, "archive-")?;
-        init_without_refs(context, scratch.path())
-            .map_err(|error| interrupted(format!("cannot create a scratch repository: {error}")))?;
-        Some(scratch)
+        Some(Scratch::create(context, Contents::WithoutRefs).await?)
     };
     let repository = scratch.as_ref().map_or(context.repository, Scratch::path);
     let command = QueryContext { repository, ..context }.command(options, arguments);
@@ -54,14 +47,4 @@ pub(super) async fn archive(
         let _ = &scratch;
     });
     Ok(Answered { answer: Answer::Archive { commit }, data: data.boxed() })
-}
-
-/// Makes `directory` a bare repository that has the replica's objects and no refs.
-fn init_without_refs(context: QueryContext<'_>, directory: &Path) -> io::Result<()> {
-    fs::write(directory.join("HEAD"), "ref: refs/heads/main\n")?;
-    fs::write(directory.join("config"), config_text(context.format))?;
-    fs::create_dir(directory.join("refs"))?;
-    // Unlike an alternate, a link lets git's memory limit grow with the replica's pack indexes.
-    let objects = std::path::absolute(context.repository.join("objects"))?;
-    std::os::unix::fs::symlink(objects, directory.join("objects"))
 }

@@ -3,22 +3,22 @@
 //! Attributes select among git's built-in merge drivers. Any other driver or filter would need a
 //! definition in the configuration, which a replica does not have.
 
-use std::ffi::OsStr;
-use std::os::unix::ffi::OsStrExt as _;
+use std::collections::HashSet;
 use std::path::Path;
-use std::{fs, io};
 
 use trued_model::wire::content::{FileMode, GitBytes, TreeEntry, TreePath, is_attribute_file};
-use trued_model::wire::read::FailureKind;
 
 use super::budget::Budget;
-use super::process::{Process, interrupted, unexpected_output};
+use super::process::{Process, unexpected_output};
 use super::reader::{Kind, ObjectReader};
+use super::scratch::{AttributeFiles, invalid_path};
 use super::{MAX_PATH_LEN, QueryContext, QueryError, Stop, components};
 
 /// Maximum number of files in a commit that is merged, or whose attributes are edited.
 const MAX_FILES: usize = 2_000_000;
 const MAX_ATTRIBUTE_FILES: usize = 1_000;
+/// Maximum number of directories above them. A tree that repeats a subtree has any number.
+const MAX_DIRECTORIES: usize = 4 * MAX_ATTRIBUTE_FILES;
 /// Maximum total size of the attribute files.
 const MAX_BYTES: usize = 4 << 20;
 /// Maximum length of an attribute file's path, in bytes and in components.
@@ -52,47 +52,47 @@ impl Objects<'_> {
     }
 }
 
-/// Writes the attribute files of the base to `work_tree`. Returns whether either side has any.
-pub(super) async fn check_out(
+/// Returns the attribute files of the base, or `None` if neither side has any.
+pub(super) async fn of_merge(
     context: QueryContext<'_>,
     budget: &mut Budget,
     [base, head]: &[String; 2],
-    work_tree: &Path,
-) -> Result<bool, Stop> {
+) -> Result<Option<AttributeFiles>, Stop> {
     let objects = Objects { context, directory: None };
     // Git also looks for attributes along the paths of the head, so they must be valid too.
     let of_head = list(objects, budget, head).await?;
     let mut files = list(objects, budget, base).await?;
     if files.is_empty() {
-        return Ok(!of_head.is_empty());
+        return Ok((!of_head.is_empty()).then(Vec::new));
     }
 
     // A merge ignores an attribute file that is a symlink.
     files.retain(|file| file.mode.is_regular());
     let mut reader = objects.reader()?;
-    copy(&mut reader, budget, &files, work_tree).await?;
+    let files = read(&mut reader, budget, &files, Vec::new()).await?;
     reader.finish().await?;
-    Ok(true)
+    Ok(Some(files))
 }
 
-/// Writes stored attribute files to `work_tree`.
-pub(super) async fn copy(
+/// Adds the `stored` attribute files to `files`, if all of them together can be checked out.
+pub(super) async fn read(
     reader: &mut ObjectReader,
     budget: &mut Budget,
-    files: &[TreeEntry],
-    work_tree: &Path,
-) -> Result<(), Stop> {
-    if files.len() > MAX_ATTRIBUTE_FILES {
+    stored: &[TreeEntry],
+    mut files: AttributeFiles,
+) -> Result<AttributeFiles, Stop> {
+    if stored.len() > MAX_ATTRIBUTE_FILES {
         return Err(TOO_LARGE);
     }
+    check_paths(stored.iter().map(|file| &file.path).chain(files.iter().map(|(path, _)| path)))?;
     let mut room = MAX_BYTES;
-    for file in files {
+    for file in stored {
         let size = reader.info(&file.id).await?.size.as_usize();
         room = room.checked_sub(size).ok_or(TOO_LARGE)?;
         budget.add_data(size)?;
-        write(work_tree, &file.path, &reader.prefix(&file.id, Kind::Blob, size).await?)?;
+        files.push((file.path.clone(), reader.prefix(&file.id, Kind::Blob, size).await?));
     }
-    Ok(())
+    Ok(files)
 }
 
 /// Checks all paths of a tree, and returns its attribute files. They include symlinks, whose blobs
@@ -133,26 +133,20 @@ pub(super) async fn next_file(git: &mut Process) -> Result<Option<TreeEntry>, Qu
     Ok(Some(TreeEntry { path: GitBytes(path), mode, id: id.to_owned(), size: None }))
 }
 
-/// `work_tree` gets only directories and regular files, so no path leads out of it. This blocks: on
-/// another thread, it could recreate the directory of a cancelled query.
-pub(super) fn write(work_tree: &Path, path: &TreePath, content: &[u8]) -> Result<(), Stop> {
-    check_path(path)?;
-    let file = work_tree.join(OsStr::from_bytes(&path.0));
-    let created = fs::create_dir_all(file.parent().unwrap_or(work_tree));
-    created.and_then(|()| fs::write(&file, content)).map_err(|error| match error.kind() {
-        io::ErrorKind::InvalidFilename
-        | io::ErrorKind::IsADirectory
-        | io::ErrorKind::NotADirectory
-        | io::ErrorKind::AlreadyExists => invalid_path().into(),
-        _ => interrupted(format!("cannot write an attribute file: {error}")).into(),
-    })
+fn check_paths<'a>(paths: impl Iterator<Item = &'a TreePath>) -> Result<(), Stop> {
+    let mut directories = HashSet::new();
+    for path in paths {
+        check_path(path)?;
+        let slashes = path.0.iter().enumerate().filter(|(_, byte)| **byte == b'/');
+        directories.extend(slashes.map(|(end, _)| &path.0[..end]));
+        if directories.len() > MAX_DIRECTORIES {
+            return Err(TOO_LARGE);
+        }
+    }
+    Ok(())
 }
 
 fn check_path(path: &TreePath) -> Result<(), Stop> {
     let depth = components(&path.0).ok_or_else(invalid_path)?.len();
     if path.0.len() > MAX_ATTRIBUTE_PATH_LEN || depth > MAX_DEPTH { Err(TOO_LARGE) } else { Ok(()) }
-}
-
-fn invalid_path() -> QueryError {
-    QueryError::new(FailureKind::InvalidRequest, "a commit has a path that cannot be checked out")
 }

@@ -20,7 +20,7 @@ use super::attributes::{self, Objects, next_file};
 use super::budget::Budget;
 use super::process::{Process, interrupted, unexpected_output};
 use super::reader::{Kind, ObjectReader};
-use super::scratch::Scratch;
+use super::scratch::{Contents, Scratch};
 use super::{MAX_PATH_LEN, QueryContext, QueryError, Stop};
 
 /// Maximum size of a stored file that is checked.
@@ -141,14 +141,11 @@ impl Checker<'_> {
         edits: &[EditedFile],
     ) -> Result<Matcher, Stop> {
         let context = self.objects.context;
-        let work_tree = Scratch::create(context, "attributes-")?;
-        attributes::copy(&mut self.reader, budget, stored, work_tree.path()).await?;
-        for edit in edits {
-            if let Some(text) = &edit.attributes {
-                attributes::write(work_tree.path(), &edit.path, &text.0)?;
-            }
-        }
-        Ok(Matcher { git: start_check_attr(context, work_tree.path())?, _work_tree: work_tree })
+        let text = |edit: &EditedFile| Some((edit.path.clone(), edit.attributes.clone()?.0));
+        let edited = edits.iter().filter_map(text).collect();
+        let files = attributes::read(&mut self.reader, budget, stored, edited).await?;
+        let scratch = Scratch::create(context, Contents::WorkTree(files)).await?;
+        Ok(Matcher { git: start_check_attr(context, &scratch.work_tree())?, _work_tree: scratch })
     }
 
     /// Checks the files of `tree` that were clean with the `old` attribute files.

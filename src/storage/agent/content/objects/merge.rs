@@ -2,10 +2,8 @@
 //! objects only if the router pushes them.
 
 use std::ffi::OsString;
-use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 use std::time::Duration;
-use std::{fs, io};
 
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
@@ -19,13 +17,11 @@ use trued_model::wire::read::FailureKind;
 use super::budget::Budget;
 use super::process::{Process, interrupted};
 use super::revisions::Root;
-use super::scratch::Scratch;
+use super::scratch::{Contents, Scratch};
 use super::{
     Answered, MAX_PATH_LEN, QueryContext, QueryError, Stop, attributes, clean_clone, history,
-    pack_view,
 };
 use crate::disk;
-use crate::pack_files::has_shared_pack;
 use crate::space::Reservation;
 
 const MAX_PACK_BYTES: usize = 64 << 20;
@@ -34,8 +30,6 @@ const MAX_SCRATCH_BYTES: ByteSize = ByteSize::mib(256);
 /// Disk space that a merge reserves before it starts.
 const INITIAL_SPACE: ByteSize = ByteSize::mib(1);
 const MEASURE_INTERVAL: Duration = Duration::from_millis(250);
-/// The subdirectory of the scratch directory in which git runs and finds attributes.
-const WORK_TREE: &str = "work";
 const TOO_LARGE: Stop = Stop::TooLarge("the merge is too large; merge with git and push");
 
 pub(super) async fn merge(
@@ -50,28 +44,31 @@ pub(super) async fn merge(
         return Ok(Answer::Merge(MergeResult::UpToDate).into());
     }
     let space = context.store.reserve(INITIAL_SPACE).map_err(|error| no_space(&error))?;
-    let scratch = Scratch::create(context, "merge-")?;
+    let sides = [base.commit, head];
+    let attributes = attributes::of_merge(context, budget, &sides).await?;
+    let inputs = Inputs { sides, base_tree: base.tree, has_attributes: attributes.is_some() };
+    let scratch = Scratch::create(context, Contents::Merge(attributes.unwrap_or_default())).await?;
     tokio::select! {
-        built = build(context, budget, &scratch, base, head, method, commit) => built,
+        built = build(context, budget, &scratch, inputs, method, commit) => built,
         stop = watch_size(scratch.path(), space) => Err(stop),
     }
+}
+
+struct Inputs {
+    /// The base and the head.
+    sides: [String; 2],
+    base_tree: String,
+    has_attributes: bool,
 }
 
 async fn build(
     context: QueryContext<'_>,
     budget: &mut Budget,
     scratch: &Scratch,
-    base: Root,
-    head: String,
+    Inputs { sides, base_tree, has_attributes }: Inputs,
     method: MergeMethod,
     commit: &NewCommit,
 ) -> Result<Answered, Stop> {
-    let sides = [base.commit, head];
-    prepare(context, scratch.path())
-        .map_err(|error| interrupted(format!("cannot prepare a merge: {error}")))?;
-    let has_attributes =
-        attributes::check_out(context, budget, &sides, &scratch.path().join(WORK_TREE)).await?;
-
     let options = "merge-tree --write-tree -z --name-only --no-messages --end-of-options";
     let mut git = start(context, scratch, options, &sides)?;
     let tree = git.text(0).await?;
@@ -95,7 +92,7 @@ async fn build(
 
     let parents = match method {
         MergeMethod::Merge => &sides[..],
-        MergeMethod::Squash if tree == base.tree => {
+        MergeMethod::Squash if tree == base_tree => {
             return Ok(Answer::Merge(MergeResult::UpToDate).into());
         }
         MergeMethod::Squash => &sides[..1],
@@ -177,19 +174,6 @@ fn no_space(error: &RpcError) -> QueryError {
     QueryError::new(FailureKind::Overloaded, "the fileserver has no space for a merge; try again")
 }
 
-/// Creates the work tree, and makes the replica an alternate of `directory`.
-fn prepare(context: QueryContext<'_>, directory: &Path) -> io::Result<()> {
-    fs::create_dir(directory.join(WORK_TREE))?;
-    fs::create_dir(directory.join("info"))?;
-    let mut objects = std::path::absolute(context.repository.join("objects"))?;
-    if has_shared_pack(&objects)? {
-        let view = std::path::absolute(directory.join("view"))?;
-        pack_view::create(&objects, &view)?;
-        objects = view;
-    }
-    fs::write(directory.join("info/alternates"), objects.as_os_str().as_bytes())
-}
-
 /// Starts a git that writes objects to `scratch`, and also reads those of the replica.
 fn start(
     context: QueryContext<'_>,
@@ -200,7 +184,7 @@ fn start(
     let repository = std::path::absolute(context.repository)
         .map_err(|error| interrupted(format!("cannot locate the replica: {error}")))?;
     let mut arguments: Vec<OsString> =
-        vec![repository.into(), "-C".into(), scratch.path().join(WORK_TREE).into()];
+        vec![repository.into(), "-C".into(), scratch.work_tree().into()];
     arguments.extend(options.split(' ').map(OsString::from));
     arguments.extend(commits.iter().map(OsString::from));
     let command = context

@@ -161,6 +161,16 @@ struct Replica {
 }
 
 impl Replica {
+    async fn wait_for_empty_staging(&self) {
+        let staging = self.store.layout.staging();
+        let removed = async {
+            while std::fs::read_dir(&staging).unwrap().count() > 0 {
+                tokio::time::sleep(std::time::Duration::from_millis(5)).await;
+            }
+        };
+        tokio::time::timeout(trued_testkit::secs(30), removed).await.expect("staging is not empty");
+    }
+
     fn new(format: ObjectFormat) -> Self {
         let root = tempfile::tempdir().unwrap();
         let layout = RootLayout::new(root.path());

@@ -162,5 +162,21 @@ async fn merge_refuses_attributes_outside_its_work_tree() {
     let result = replica.try_read(replica.merge_query(&base, "conflict")).await;
     let Err(QueryError::Failed(failure)) = result else { panic!("no error") };
     assert_eq!(failure.kind, FailureKind::InvalidRequest);
-    assert_eq!(std::fs::read_dir(replica.store.layout.staging()).unwrap().count(), 0);
+    replica.wait_for_empty_staging().await;
+}
+
+#[tokio::test]
+async fn merge_refuses_attribute_files_in_too_many_directories() {
+    let replica = Replica::new(ObjectFormat::Sha1);
+    let mut lines = format!("100644 blob {}\t.gitattributes\n", replica.id("main:-n"));
+    for width in [1; 27].into_iter().chain([10; 3]) {
+        lines = entries(width, "040000 tree", &replica.feed(&["mktree"], lines.as_bytes()));
+    }
+    let tree = replica.feed(&["mktree"], lines.as_bytes());
+    let base = replica.text(&["commit-tree", "-m", "message", "-p", "main", &tree]);
+    let answer = replica.ask(replica.merge_query(&base, "conflict")).await;
+    assert!(
+        matches!(&answer, Answer::TooLarge(why) if why.contains(".gitattributes")),
+        "{answer:?}"
+    );
 }

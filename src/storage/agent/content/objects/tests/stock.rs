@@ -93,7 +93,7 @@ async fn readmes_directories_and_archives_equal_gits() {
             assert_eq!(data.len(), expected.len());
             assert!(format == ArchiveFormat::Zip || data == expected);
         }
-        assert_eq!(std::fs::read_dir(replica.store.layout.staging()).unwrap().count(), 0);
+        replica.wait_for_empty_staging().await;
     }
 }
 
@@ -247,7 +247,7 @@ async fn merges_equal_gits_and_leave_nothing_behind() {
         let (answer, pack) = replica.read(replica.merge_query("main", "side")).await;
         let Answer::Merge(MergeResult::Merged(commit)) = answer else { panic!("{answer:?}") };
         assert_eq!(replica.text(&["count-objects"]), objects);
-        assert_eq!(std::fs::read_dir(replica.store.layout.staging()).unwrap().count(), 0);
+        replica.wait_for_empty_staging().await;
         // The tree is in the pack although the replica has it.
         assert_eq!(pack[8..12], 2_u32.to_be_bytes());
         replica.run(&["index-pack", "--strict", "--stdin"], &pack);
@@ -272,7 +272,7 @@ async fn merges_do_not_change_the_times_of_shared_packs() {
     let Answer::Merge(MergeResult::Merged(commit)) = answer else { panic!("{answer:?}") };
     assert_eq!(commit.tree, replica.id("merged:"));
     assert_eq!(std::fs::metadata(&link).unwrap().modified().unwrap(), time);
-    assert_eq!(std::fs::read_dir(replica.store.layout.staging()).unwrap().count(), 0);
+    replica.wait_for_empty_staging().await;
     replica.text(&["cat-file", "-e", &loose]);
 }
 
