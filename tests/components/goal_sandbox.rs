@@ -362,21 +362,23 @@ async fn reused_sqlite_session_sees_new_rows_and_a_new_schema() {
 }
 
 #[tokio::test]
-async fn sqlite_limits_the_memory_of_a_query() {
+async fn sqlite_limits_the_values_of_a_query() {
     let scratch = ScratchDatabase::sqlite().await.unwrap();
     let source = GoalEvaluator::new(scratch.url()).unwrap();
     let goal = |sql: &str| unvalidated_goal(SqlEngine::Sqlite, sql);
-    // Each stops far below the limit, which the other tests in this process share.
     for sql in [
         "SELECT hex(zeroblob(300000000)) AS key",
         "SELECT hex(hex(hex(hex(zeroblob(40000000))))) AS key",
-        "SELECT printf('%600000000s', 'a') AS key",
-        // The query succeeds, but sqlx cannot copy the second row.
         "SELECT zeroblob(column1) AS key FROM (VALUES (1), (600000000))",
     ] {
         let message = source.collect(&goal(sql), 10).await.expect_err(sql).message;
-        assert!(message.contains("memory limit of 512 MiB"), "{sql}: {message}");
+        assert!(message.contains("too large for SQLite"), "{sql}: {message}");
     }
+    // One call would keep a core busy for hours. Beyond the limit, `printf` returns NULL.
+    let slow = "SELECT instr(printf('%.*c',40000000,'a'), printf('%.*c',20000000,'a')||'b')";
+    let query = |sql| source.query("q.sql".as_ref(), sql, 1, trued_testkit::secs(30));
+    assert!(query(slow).await.unwrap().rows[0][0].is_null());
+    assert!(query("SELECT hex(zeroblob(200000))").await.unwrap_err().message.contains("too large"));
     let valid = r"
         WITH r (s) AS (
           SELECT 'a'

@@ -24,8 +24,8 @@ const MAX_LISTED_COLUMNS: usize = 12;
 const MAX_REASON: usize = 300;
 /// Maximum length of a text value in the evidence, in characters.
 const MAX_EVIDENCE: usize = 2_000;
-/// Maximum length of a key in bytes. Keys are part of a unique index.
-const MAX_KEY: usize = 500;
+/// Maximum bytes of a key or an owner: several names, and less than PostgreSQL can index.
+const MAX_KEY: usize = 4 * trued_model::fleet::MAX_REPOSITORY_NAME_LEN;
 /// Priority of a row that does not specify one.
 const DEFAULT_PRIORITY: i32 = 100;
 /// The highest priority that a goal or an operator can give a finding.
@@ -365,11 +365,15 @@ fn take_subject(
 
 fn take_name(row: u64, column: &str, cells: &mut Cells<'_>) -> Result<String, ContractError> {
     let name = take_text(row, column, cells)?.ok_or_else(|| null_value_error(row, column))?;
-    if name.is_empty() || name.len() > MAX_KEY {
-        let problem = format!("is empty or longer than {MAX_KEY} bytes");
-        return Err(column_error(row, column, &problem, VALUE, "return a short name"));
+    if name.is_empty() {
+        return Err(column_error(row, column, "is empty", VALUE, "return a name"));
     }
-    Ok(name)
+    if name.len() <= MAX_KEY {
+        return Ok(name);
+    }
+    // A tenant may have chosen it, and an error would hide the rows of all others.
+    let digest = blake3::hash(name.as_bytes());
+    Ok(format!("{}{digest}", truncate(name, MAX_KEY / 8)))
 }
 
 fn integer_value(row: u64, name: &str, value: Option<Value>) -> Result<Option<i64>, ContractError> {
@@ -563,7 +567,18 @@ mod tests {
                 error.message
             );
         }
-        assert!(parse_row(SubjectKind::Key, 1, row(&json!({"key": "x".repeat(501)}))).is_err());
+    }
+
+    #[test]
+    fn no_name_is_too_long_for_a_subject() {
+        let parse = |kind, column, name: &str| {
+            parse_row(kind, 1, vec![(column, json!(name))]).unwrap().subject
+        };
+        let owner = "x".repeat(trued_model::fleet::MAX_REPOSITORY_NAME_LEN);
+        assert_eq!(parse(SubjectKind::Owner, "owner", &owner), Subject::Owner(owner));
+        let [one, other] = ["1", "2"]
+            .map(|end| parse(SubjectKind::Key, "key", &("😀".repeat(9_000) + end)).to_string());
+        assert!(one != other && one.len() <= MAX_KEY, "{one}");
     }
 
     // If a goal could supply a URL, the repair would send requests to it.

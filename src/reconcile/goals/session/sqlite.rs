@@ -43,8 +43,8 @@ mod sandbox;
 pub mod ad_hoc;
 pub mod plan;
 
-/// Virtual machine steps between deadline checks. They take well under a millisecond.
-const PROGRESS_STEPS: i32 = 2_000;
+/// Virtual machine steps between deadline checks. Few, because each may call a slow function.
+const PROGRESS_STEPS: i32 = 100;
 /// Maximum number of occurrences of a word to try when locating a syntax error.
 const MAX_OCCURRENCES: usize = 200;
 /// Longer text is truncated, because copies of rows are outside SQLite's memory limit.
@@ -153,6 +153,7 @@ impl Session {
     async fn connect(connector: &SqliteConnector) -> Result<Self, sqlx::Error> {
         let opening = tokio::time::timeout(CONNECT_TIMEOUT, connector.options.connect()).await;
         let mut connection = opening.unwrap_or(Err(sqlx::Error::PoolTimedOut))?;
+        memory::limit_values(&mut connection, memory::MAX_GOAL_VALUE).await?;
         Ok(Self {
             schema_version: sandbox::schema_version(&mut connection).await?,
             connection,

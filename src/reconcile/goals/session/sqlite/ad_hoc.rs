@@ -35,6 +35,7 @@ async fn read(
     goal: &Goal,
     limit: usize,
 ) -> Result<QueryResult, SessionError> {
+    memory::limit_values(&mut session.connection, memory::MAX_QUERY_VALUE).await?;
     sqlx::query("/* goal.begin */ BEGIN").execute(&mut session.connection).await?;
     let Statement { text, values, .. } = Statement::written(goal, session.now().await?)?;
     check_sandbox(session, goal, &text).await?;
