@@ -59,9 +59,10 @@ impl ClientCredentials {
             let decoded = String::from_utf8(STANDARD.decode(rest).ok()?).ok()?;
             let (user, password) = decoded.split_once(':')?;
             // As in `https://TOKEN@host`. Taken for a name, the token would reach the forge.
-            let is_in_user = trued_jwt::is_token(user)
-                && !trued_jwt::is_token(password)
-                && !password.starts_with(TokenKind::Git.prefix());
+            let rank = |field: &str| {
+                (field.starts_with(TokenKind::Git.prefix()), trued_jwt::is_token(field))
+            };
+            let is_in_user = rank(user) > rank(password);
             String::from(if is_in_user { user } else { password })
         } else if scheme.eq_ignore_ascii_case("bearer") || scheme.eq_ignore_ascii_case("token") {
             rest.to_owned()
@@ -567,5 +568,14 @@ mod tests {
             assert!(ClientCredentials::parse(invalid).is_none(), "{invalid}");
         }
         assert!(!format!("{:?}", basic("hidden")).contains("hidden"));
+    }
+
+    #[test]
+    fn git_token_is_recognized_in_either_field_and_so_never_forwarded() {
+        for fields in [format!("{SECRET}:"), format!("{SECRET}:x"), format!("ann:{SECRET}")] {
+            let credentials =
+                ClientCredentials::parse(&format!("Basic {}", STANDARD.encode(fields)));
+            assert_eq!(token_secret(credentials.as_ref()), Some(SECRET));
+        }
     }
 }

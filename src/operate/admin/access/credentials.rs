@@ -36,6 +36,9 @@ pub(crate) fn check_credential(
             "the user anonymous is reserved for clients without credentials",
         ));
     }
+    if user == trued_model::operator::Operator::LOCAL {
+        return Err(AdminError::bad_request("the user local is reserved for local operators"));
+    }
     let lifetime = check_lifetime(lifetime)?;
     permissions.validate().map_err(|error| AdminError::bad_request(error.to_string()))?;
     Ok(lifetime)

@@ -18,6 +18,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use trued_model::client::MAX_USER_CHARS;
 use trued_model::id::RepositoryId;
+use trued_model::operator::Operator;
 use trued_runtime::http::{TrustedRoots, client_builder};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -163,6 +164,11 @@ fn decision_for_status(status: StatusCode, user: Option<&HeaderValue>) -> AuthDe
             let user =
                 user.map_or("forge user".into(), |name| String::from_utf8_lossy(name.as_bytes()));
             let user: String = user.chars().take(MAX_USER_CHARS).collect();
+            // The audit log and branch rules would take the client for an admin.
+            if user == Operator::LOCAL {
+                tracing::warn!(user, "authorizer named a reserved user");
+                return AuthDecision::Hidden;
+            }
             AuthDecision::Allowed(user.as_str().into())
         }
         status => {
@@ -329,5 +335,11 @@ mod tests {
             assert_eq!(decision, expected);
         }
         assert_eq!(request_count.load(Ordering::Relaxed), 1);
+    }
+
+    #[test]
+    fn forge_cannot_name_the_local_operator() {
+        let user = HeaderValue::from_static(Operator::LOCAL);
+        assert_eq!(decision_for_status(StatusCode::OK, Some(&user)), AuthDecision::Hidden);
     }
 }

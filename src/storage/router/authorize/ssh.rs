@@ -15,6 +15,7 @@ use std::net::IpAddr;
 use std::ops::Range;
 use std::sync::Arc;
 use trued_git::ssh_key::MIN_RSA_BITS;
+use trued_model::operator::Operator;
 use trued_model::permissions::ANONYMOUS_USER;
 use trued_model::permissions::Permissions;
 use trust::TrustLists;
@@ -299,7 +300,7 @@ fn check_certificate(certificate: &Certificate, address: IpAddr) -> Result<(), S
 
     let is_user_name = |name: &String| {
         (1..=MAX_PRINCIPAL_LEN).contains(&name.len())
-            && name != ANONYMOUS_USER
+            && ![ANONYMOUS_USER, Operator::LOCAL].contains(&name.as_str())
             && !name.contains(char::is_control)
     };
     if !certificate.valid_principals().iter().all(is_user_name) {

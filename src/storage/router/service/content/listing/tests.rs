@@ -113,3 +113,34 @@ fn reads_only_the_names_that_a_pattern_can_match() {
         assert!(!covers(pattern, name), "{pattern} {name}");
     }
 }
+
+#[tokio::test]
+async fn listing_asks_the_forge_a_bounded_number_of_questions() {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+    static QUESTIONS: AtomicUsize = AtomicUsize::new(0);
+    let scratch = ScratchDatabase::sqlite().await.unwrap();
+    let names: Vec<_> =
+        (0..MAX_FORGE_QUESTIONS + 20).map(|number| format!("a/r{number}")).collect();
+    let names: Vec<_> = names.iter().map(String::as_str).collect();
+    let lister = lister(scratch.database(), &names).await;
+    let refuse = async || {
+        QUESTIONS.fetch_add(1, Ordering::Relaxed);
+        axum::http::StatusCode::NOT_FOUND
+    };
+    let address = trued_testkit::http::serve_http(axum::Router::new().fallback(refuse)).await;
+    let roots = trued_runtime::http::TrustedRoots::default();
+    let forge = crate::authorize::forge::ForgeAuthorizer::new(
+        &format!("http://{address}/"),
+        &roots,
+        Duration::ZERO,
+    );
+    let authorizer = Arc::new(Authorizer::new(None, Some(forge.unwrap())));
+    let lister = RepositoryLister { authorizer, ..lister };
+
+    let anonymous = ListRequest { credentials: None, ..request("a", "", 0, None) };
+    lister.list(anonymous).await.unwrap_err();
+    assert_eq!(QUESTIONS.swap(0, Ordering::Relaxed), 1);
+    assert!(lister.list(request("a", "secret", 0, None)).await.unwrap().found.has_more);
+    assert_eq!(QUESTIONS.load(Ordering::Relaxed), 1 + MAX_FORGE_QUESTIONS);
+    scratch.close().await;
+}
