@@ -116,9 +116,10 @@ impl Tenant {
 
     fn free_space(&self, client: &mut Client) -> Option<()> {
         let name = format!("{}/large", self.large.owner.name);
-        let remove = ["repo", "remove", &name, "--yes", "--reason", "a test"];
+        // A removed repository would count until its purge.
+        let rename = ["repo", "rename", &name, &format!("un{name}"), "--reason", "a test"];
         client.insist(|client| {
-            let response = client.refusable_command(Role::Operator, None, &remove, &["not found"]);
+            let response = client.refusable_command(Role::Admin, None, &rename, &["not found"]);
             response.is_answered().then_some(())
         })?;
         await_growth(client, &self.small, Growth::Accepted, MAX_LAG)?;

@@ -75,7 +75,8 @@ fn raising_the_limit_or_freeing_space_lifts_the_refusal() {
         wait_until_refusing(up, true);
 
         run_ok(up, "repo remove acme/site --yes --reason test");
-        wait_until_refusing(up, false);
+        run(up, "goal evaluate owners-fit");
+        assert_refused(&run(up, "repo create acme/again"));
         run_ok(up, "repo undelete acme/site");
         wait_until_refusing(up, true);
 
@@ -86,6 +87,12 @@ fn raising_the_limit_or_freeing_space_lifts_the_refusal() {
         run_ok(up, "repo purge-unreachable acme/site --yes --reason test");
         wait_until_refusing(up, false);
         git_client_ok(&source, &["push", &url, "main"]);
+
+        git_client_ok(&up.sources().join("big"), &["push", &url, "main:big"]);
+        run_ok(up, "repo remove acme/site --yes --reason test");
+        wait_until_refusing(up, true);
+        run_ok(up, "policy set goals.removals-finish.param.retention=1s --reason test");
+        wait_until_refusing(up, false);
     });
 }
 
@@ -158,12 +165,12 @@ fn every_route_refuses_growth_and_nothing_else() {
 
 fn apply_with_confirmation(up: &LocalFleet) {
     let file = up.sources().join("owners-fit.sql");
-    std::fs::write(&file, limit("1MiB")).unwrap();
+    std::fs::write(&file, limit("1MiB").replace(" + shared_bytes", "")).unwrap();
     let apply = format!("apply {} --yes --wait --reason test", file.display());
     let output = run(up, &apply);
     let text = output_text(&output);
     assert!(!output.status.success(), "{text}");
-    // The fork's base does not count, so `other` is within the limit.
+    // Without `shared_bytes`, the fork's base does not count, so `other` is within the limit.
     for expected in ["1 row now, refuses growth", "owner:acme", "--confirm 1"] {
         assert!(text.contains(expected), "{text}");
     }
