@@ -91,26 +91,45 @@ impl PackChecker {
         }
     }
 
-    /// Runs [`trued_pack::accept`], then [`trued_pack::are_ancestors`] on `pairs`, and charges
-    /// both to `meter`.
+    /// Runs [`trued_pack::accept`], answers `questions`, and charges both to `meter`.
     pub(crate) fn accept(
         &self,
         repository: &Path,
         format: ObjectFormat,
         push: Push,
-        pairs: Vec<(String, String)>,
+        questions: PushQuestions,
         pack: &[u8],
         meter: &UsageMeter,
     ) -> Option<AcceptedPush> {
+        let PushQuestions { pairs, finds_lfs_pointers } = questions;
         let count = pairs.len();
-        let (response, body) = self.call(repository, format, Task::Accept { push, pairs }, pack)?;
+        let task = Task::Accept { push, pairs, finds_lfs_pointers };
+        let (response, body) = self.call(repository, format, task, pack)?;
         meter.add(ResourceUsage { cpu: response.cpu, memory: ByteSize::new(response.memory) });
-        let Answer::Accepted { pack, ancestors } = response.answer else { return None };
+        let Answer::Accepted { pack, ancestors, lfs_pointers } = response.answer else {
+            return None;
+        };
         let pack = match pack {
             Some(summary) => Some(summary.into_pack(body)?),
             None => None,
         };
-        (ancestors.len() == count).then_some(AcceptedPush { pack, ancestors })
+        (ancestors.len() == count).then_some(AcceptedPush { pack, ancestors, lfs_pointers })
+    }
+
+    /// Finds the new LFS pointers of a staged push, and charges that to `meter`.
+    pub(crate) fn lfs_pointers(
+        &self,
+        repository: &Path,
+        format: ObjectFormat,
+        staged: PathBuf,
+        tips: Vec<String>,
+        meter: &UsageMeter,
+    ) -> Option<Vec<(String, String)>> {
+        let (response, _) =
+            self.call(repository, format, Task::LfsPointers { staged, tips }, &[])?;
+        meter.add(ResourceUsage { cpu: response.cpu, memory: ByteSize::new(response.memory) });
+        let Answer::LfsPointers(found) = response.answer else { return None };
+        Some(found)
     }
 
     /// Runs [`trued_pack::merge`].
@@ -287,6 +306,14 @@ impl PackChecker {
 /// A slot that was taken from the pool, and must be returned to it.
 struct FreeSlot(Option<Connection>);
 
+/// What the router wants to know about a push.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct PushQuestions {
+    /// For [`trued_pack::are_ancestors`].
+    pub(crate) pairs: Vec<(String, String)>,
+    pub(crate) finds_lfs_pointers: bool,
+}
+
 /// A push whose objects are valid and whose new values are connected.
 #[derive(Debug, Default)]
 pub(crate) struct AcceptedPush {
@@ -294,6 +321,7 @@ pub(crate) struct AcceptedPush {
     pub(crate) pack: Option<NewPack>,
     /// The answer for each pair, or `None` if git must decide it.
     pub(crate) ancestors: Vec<Option<bool>>,
+    pub(crate) lfs_pointers: Vec<(String, String)>,
 }
 
 impl Connection {

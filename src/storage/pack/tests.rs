@@ -7,6 +7,7 @@ use std::process::Command;
 use crate::{Declined, HashKind, NewPack, ObjectStore, Push, Update, accept};
 
 mod merges;
+mod new_files;
 mod objects;
 mod pushes;
 

@@ -34,6 +34,7 @@ use trued_model::wire::push::{
     RefSelection, SelectedRefs, Vote,
 };
 use trued_model::wire::{OperationProgress, RpcError, RpcErrorCode, StreamMessage};
+use trued_model::write_gate::Permit;
 use trued_rpc::AgentClient;
 
 mod catch_up;
@@ -237,7 +238,7 @@ impl PushAgents {
         let base = self.current_repository().await;
         let new = checksum_after(&checksum_key(), &base.checksum.unwrap(), commands).unwrap();
         let request = OpenPushRequest {
-            repository: base.id,
+            permit: Permit::for_repair(base.id),
             router: "gone",
             base_version: base.version,
             push: PushEntry { pusher: "", commands },
@@ -458,7 +459,14 @@ async fn stage(agent: FakeAgent, ingest: String, body: Body) -> Response {
                 let rejected = Vec::new();
                 // An empty pack has a header and a checksum.
                 let objects = i64::from(![0, 32].contains(&bytes.as_u64()));
-                done_response(&IngestResult { bytes, objects, rejected, ancestry, sizes })
+                done_response(&IngestResult {
+                    bytes,
+                    objects,
+                    rejected,
+                    ancestry,
+                    sizes,
+                    lfs_pointers: Vec::new(),
+                })
             } else {
                 reject(RpcErrorCode::NotFound)
             }

@@ -131,6 +131,9 @@ pub struct IngestRequest {
     /// The updates whose [`Ancestry`] the router needs to know.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub moves: Vec<RefMove>,
+    /// Whether the router needs [`IngestResult::lfs_pointers`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub finds_lfs_pointers: bool,
     /// The whole pack, if it is small. Otherwise a separate call uploads it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pack: Option<InlinePack>,
@@ -202,7 +205,8 @@ pub const REPOSITORY_FULL: &str = "limit exceeded: the push would grow the repos
 pub fn repository_full_message(size: ByteSize, limit: ByteSize) -> String {
     format!(
         "{REPOSITORY_FULL} from {} to more than push.max_repository_size ({}); each new ref \
-         counts at least {} KiB until refs are packed",
+         counts at least {} KiB until refs are packed, and replaced or deleted history counts until \
+         an operator runs `trued repo purge-unreachable`",
         format_size(size),
         format_size(limit),
         crate::refname::BLOCK_BYTES >> 10
@@ -248,6 +252,10 @@ pub struct IngestResult {
     pub ancestry: Vec<Ancestry>,
     #[serde(default)]
     pub sizes: IngestSizes,
+    /// The LFS objects that the push adds pointers for to the trees of its new values, each with a
+    /// path. A large push gives a sample, and an agent of 0.1 none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub lfs_pointers: Vec<(String, String)>,
 }
 
 /// A command that this replica cannot apply.

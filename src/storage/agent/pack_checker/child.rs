@@ -10,8 +10,10 @@ use std::process::{Child, Command, ExitCode, Stdio};
 use std::time::Duration;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use trued_git::lfs::{MAX_POINTER_SIZE, parse_pointer};
 use trued_model::ByteSize;
-use trued_pack::{Declined, NewPack, ObjectStore};
+use trued_model::humanize::truncate;
+use trued_pack::{Declined, FileFilter, NewPack, ObjectStore};
 
 use super::message::{self, Answer, PackSummary, Request, Response, Task};
 
@@ -83,17 +85,33 @@ pub(super) fn serve(mut socket: &UnixStream) -> io::Result<()> {
 fn perform(request: &Request, body: &[u8]) -> Result<(Answer, Vec<Vec<u8>>), Declined> {
     let Request { objects, hash, task } = request;
     match task {
-        Task::Accept { push, pairs } => {
+        Task::Accept { push, pairs, finds_lfs_pointers } => {
             let mut store = ObjectStore::open(objects, *hash)?;
             let new = trued_pack::accept(&mut store, push, body)?;
+            let mut lfs_pointers = Vec::new();
+            if let Some(new) = new.as_ref().filter(|_| *finds_lfs_pointers) {
+                let mut pushed = ObjectStore::empty(*hash);
+                pushed.add_new_pack(new)?;
+                let tips: Vec<_> = push.updates.iter().map(|update| update.new.clone()).collect();
+                lfs_pointers = find_lfs_pointers(&pushed, &store, &tips);
+            }
             if let Some(new) = new.as_ref().filter(|_| !pairs.is_empty()) {
                 store.add_new_pack(new)?;
             }
             let ancestors = trued_pack::are_ancestors(&store, pairs);
             Ok((
-                Answer::Accepted { pack: new.as_ref().map(PackSummary::of), ancestors },
+                Answer::Accepted {
+                    pack: new.as_ref().map(PackSummary::of),
+                    ancestors,
+                    lfs_pointers,
+                },
                 parts(new),
             ))
+        }
+        Task::LfsPointers { staged, tips } => {
+            let pushed = ObjectStore::open(staged, *hash)?;
+            let found = find_lfs_pointers(&pushed, &ObjectStore::open(objects, *hash)?, tips);
+            Ok((Answer::LfsPointers(found), Vec::new()))
         }
         Task::Merge(packs) => {
             let new = trued_pack::merge(objects, *hash, packs)?;
@@ -116,6 +134,32 @@ fn perform(request: &Request, body: &[u8]) -> Result<(Answer, Vec<Vec<u8>>), Dec
             Ok((Answer::Ancestors(trued_pack::are_ancestors(&store, pairs)), Vec::new()))
         }
     }
+}
+
+/// Returns LFS object IDs, each with a path for a message.
+fn find_lfs_pointers(
+    pushed: &ObjectStore,
+    stored: &ObjectStore,
+    tips: &[String],
+) -> Vec<(String, String)> {
+    // With the version line, the ID and the size.
+    const MIN_POINTER_LEN: usize = 120;
+    // Keeps the response within the size of a header.
+    const MAX_PATH_CHARS: usize = 100;
+    let filter = FileFilter {
+        sizes: MIN_POINTER_LEN..=MAX_POINTER_SIZE.as_usize(),
+        parse: |blob| {
+            let oid = parse_pointer(blob)?.oid;
+            (oid.len() == 64 && oid.bytes().all(|digit| digit.is_ascii_hexdigit()))
+                .then(|| oid.to_owned())
+        },
+        // It can name another LFS server.
+        unless: b".lfsconfig",
+    };
+    let found = trued_pack::find_new_files(pushed, stored, tips, &filter).into_iter();
+    found
+        .map(|(path, oid)| (oid, truncate(&String::from_utf8_lossy(&path), MAX_PATH_CHARS)))
+        .collect()
 }
 
 fn parts(new: Option<NewPack>) -> Vec<Vec<u8>> {

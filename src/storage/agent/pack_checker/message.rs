@@ -31,6 +31,12 @@ pub(super) enum Task {
         push: Push,
         /// As in [`Task::Ancestry`]. They do not affect whether the push is accepted.
         pairs: Vec<(String, String)>,
+        finds_lfs_pointers: bool,
+    },
+    LfsPointers {
+        /// The object directory of a staged push.
+        staged: PathBuf,
+        tips: Vec<String>,
     },
     /// The stems of the packs, oldest first.
     Merge(Vec<String>),
@@ -51,6 +57,7 @@ impl Task {
     pub(super) const fn name(&self) -> &'static str {
         match self {
             Self::Accept { .. } => "push",
+            Self::LfsPointers { .. } => "lfs",
             Self::Merge(_) => "merge",
             Self::Peel(_) => "peel",
             Self::ReadFile { .. } => "file",
@@ -75,7 +82,9 @@ pub(super) enum Answer {
         /// `None` if the push needs no pack.
         pack: Option<PackSummary>,
         ancestors: Vec<Option<bool>>,
+        lfs_pointers: Vec<(String, String)>,
     },
+    LfsPointers(Vec<(String, String)>),
     Merged(PackSummary),
     Peeled(Vec<Option<String>>),
     /// The body is the file's content.

@@ -58,6 +58,7 @@ fn progress_lines(pack: Body) -> impl futures::Stream<Item = std::io::Result<Byt
             Some(Err(_)) => None,
             None => Some((
                 Ok(line(&StreamMessage::Done(IngestResult {
+                    lfs_pointers: Vec::new(),
                     bytes,
                     objects: 1,
                     rejected: Vec::new(),

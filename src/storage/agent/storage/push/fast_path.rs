@@ -13,21 +13,21 @@ use trued_git::pack::PackHeader;
 use trued_git::refs::RefSnapshot;
 use trued_model::ByteSize;
 use trued_model::checksum::RefTarget;
-use trued_model::wire::push::{IngestLimits, IngestRequest, RefCommand, RefMove, RefSelection};
+use trued_model::wire::push::{IngestLimits, IngestRequest, RefCommand, RefSelection};
 use trued_pack::{MAX_PUSH_BYTES, Push, Update};
 use trued_runtime::memory::{self, MemoryBudget};
 
 use super::ancestry;
 use super::commands::{is_branch, new_object};
 use crate::disk;
-use crate::pack_checker::{AcceptedPush, PackChecker};
+use crate::pack_checker::{AcceptedPush, PackChecker, PushQuestions};
 use crate::ref_cache::{RefCache, RefSource, Reread};
 use crate::space::{Reservation, SpaceTracker};
 use crate::storage::packs;
 use crate::store::{OperationContext, ReplicaStore};
 
 /// Git checks a push that has more commands or moves than this.
-const MAX_COMMANDS: usize = 1_000;
+pub(super) const MAX_COMMANDS: usize = 1_000;
 /// Maximum number of other branches whose tips the checker receives as known to be connected.
 const MAX_OTHER_TIPS: usize = 64;
 /// First capacity of the buffer, which holds most pushes.
@@ -88,7 +88,7 @@ pub(super) struct FastPath {
     space: Arc<SpaceTracker>,
     meter: Arc<UsageMeter>,
     commands: Vec<RefCommand>,
-    moves: Vec<RefMove>,
+    questions: PushQuestions,
     limits: IngestLimits,
 }
 
@@ -99,6 +99,7 @@ pub(super) struct StagedPack {
     pub(super) reservation: Reservation,
     /// The checker's answer for each move. Empty if it was not asked.
     pub(super) ancestors: Vec<Option<bool>>,
+    pub(super) lfs_pointers: Vec<(String, String)>,
 }
 
 impl FastPath {
@@ -115,7 +116,10 @@ impl FastPath {
             space: Arc::clone(&store.space),
             meter: UsageMeter::current().unwrap_or_default(),
             commands: request.commands.clone(),
-            moves: request.moves.clone(),
+            questions: PushQuestions {
+                pairs: ancestry::pairs(&request.moves),
+                finds_lfs_pointers: request.finds_lfs_pointers,
+            },
             limits: request.limits,
         })
     }
@@ -129,18 +133,26 @@ impl FastPath {
         directory: &Path,
     ) -> Option<StagedPack> {
         let sets_objects = self.commands.iter().any(|command| new_object(command).is_some());
-        let AcceptedPush { pack: new, ancestors } = if sets_objects || !pack.bytes.is_empty() {
-            let push = self.describe(source)?;
-            let repository = &source.repository;
-            let pairs = ancestry::pairs(&self.moves);
-            self.checker.accept(repository, source.format, push, pairs, &pack.bytes, &self.meter)?
-        } else {
-            AcceptedPush::default()
-        };
+        let AcceptedPush { pack: new, ancestors, lfs_pointers } =
+            if sets_objects || !pack.bytes.is_empty() {
+                let push = self.describe(source)?;
+                let repository = &source.repository;
+                let questions = self.questions.clone();
+                self.checker.accept(
+                    repository,
+                    source.format,
+                    push,
+                    questions,
+                    &pack.bytes,
+                    &self.meter,
+                )?
+            } else {
+                AcceptedPush::default()
+            };
         let Some(new) = new else {
             // As with git, a full disk refuses even an empty pack.
             let reservation = self.space.reserve(ByteSize::from_usize(pack.bytes.len())).ok()?;
-            return Some(StagedPack { directory: None, reservation, ancestors });
+            return Some(StagedPack { directory: None, reservation, ancestors, lfs_pointers });
         };
 
         let size = new.pack.len() + new.index.len();
@@ -151,7 +163,12 @@ impl FastPath {
             return None;
         }
         reservation.record_written(ByteSize::from_usize(size));
-        Some(StagedPack { directory: Some(directory.to_owned()), reservation, ancestors })
+        Some(StagedPack {
+            directory: Some(directory.to_owned()),
+            reservation,
+            ancestors,
+            lfs_pointers,
+        })
     }
 
     fn describe(&self, source: &RefSource) -> Option<Push> {

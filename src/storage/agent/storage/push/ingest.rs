@@ -16,13 +16,14 @@
 use std::sync::Arc;
 
 use tokio::io::{AsyncRead, AsyncReadExt as _};
+use trued_git::UsageMeter;
 use trued_git::pack::PackHeader;
 use trued_model::ByteSize;
 use trued_model::id::RepositoryId;
 use trued_model::wire::RpcError;
 use trued_model::wire::push::{IngestRequest, IngestResult};
 
-use super::fast_path::{FastPath, PackStart, StagedPack};
+use super::fast_path::{FastPath, MAX_COMMANDS, PackStart, StagedPack};
 use super::staged::{CheckedValues, StagedObjects, upload_error};
 use super::{ancestry, connectivity};
 use crate::ref_cache::RefSource;
@@ -48,7 +49,7 @@ pub async fn ingest(
         let start = PackStart::read(&mut pack, request, work).await;
         begin(store, id, name, request, start.map_err(|error| upload_error(&error))?).await
     });
-    let Begun { mut staged, start, is_accepted, ancestors } =
+    let Begun { mut staged, start, is_accepted, ancestors, lfs_pointers } =
         begun.await.ok_or_else(errors::cancelled)??;
     if is_accepted {
         staged.checked = CheckedValues::new(&request.commands, &[]);
@@ -56,8 +57,14 @@ pub async fn ingest(
         let objects = PackHeader::parse(&start.bytes).map_or(0, |header| header.objects.into());
         let ancestry = ancestry::check(store, &staged, &request.moves, &ancestors, work).await;
         let sizes = staged.measure().await?;
-        let result =
-            IngestResult { bytes: staged.bytes, objects, rejected: Vec::new(), ancestry, sizes };
+        let result = IngestResult {
+            bytes: staged.bytes,
+            objects,
+            rejected: Vec::new(),
+            ancestry,
+            sizes,
+            lfs_pointers,
+        };
         return Ok((staged, result));
     }
 
@@ -77,10 +84,33 @@ pub async fn ingest(
         staged.discard().await?;
     }
     let ancestry = ancestry::check(store, &staged, &request.moves, &[], work).await;
+    let lfs_pointers = find_lfs_pointers(store, &staged, request).await.unwrap_or_default();
     let sizes = staged.measure().await?;
-    let result =
-        IngestResult { bytes: staged.bytes, objects: object_count, rejected, ancestry, sizes };
+    let result = IngestResult {
+        bytes: staged.bytes,
+        objects: object_count,
+        rejected,
+        ancestry,
+        sizes,
+        lfs_pointers,
+    };
     Ok((staged, result))
+}
+
+/// Returns `None` if nothing was searched, which does not fail the push.
+async fn find_lfs_pointers(
+    store: &ReplicaStore,
+    staged: &StagedObjects,
+    request: &IngestRequest,
+) -> Option<Vec<(String, String)>> {
+    let objects = staged.objects.clone().filter(|_| request.finds_lfs_pointers)?;
+    let tips = staged.checked.0.keys().take(MAX_COMMANDS).cloned().collect();
+    let checker = Arc::clone(&store.pack_checker);
+    let repository = staged.repository.clone();
+    let format = staged.format;
+    let meter = UsageMeter::current().unwrap_or_default();
+    let find = move || Ok(checker.lfs_pointers(&repository, format, objects, tips, &meter));
+    disk::blocking(find).await.ok()?
 }
 
 /// A push that has been offered to the fast path.
@@ -91,6 +121,7 @@ struct Begun {
     is_accepted: bool,
     /// See [`StagedPack::ancestors`].
     ancestors: Vec<Option<bool>>,
+    lfs_pointers: Vec<(String, String)>,
 }
 
 /// Opens the replica and tries the fast path, in one blocking call.
@@ -127,6 +158,7 @@ async fn begin(
                 directory: None,
                 reservation: space.reserve(ByteSize::ZERO)?,
                 ancestors: Vec::new(),
+                lfs_pointers: Vec::new(),
             },
         };
         let staged = StagedObjects {
@@ -141,7 +173,13 @@ async fn begin(
             reservation: pack.reservation,
             pin: Some(pin),
         };
-        Ok(Begun { staged, start, is_accepted, ancestors: pack.ancestors })
+        Ok(Begun {
+            staged,
+            start,
+            is_accepted,
+            ancestors: pack.ancestors,
+            lfs_pointers: pack.lfs_pointers,
+        })
     })
     .await
 }
