@@ -36,6 +36,7 @@ use trued_model::push::{RefListing, checksum_after};
 use trued_model::rng::Rng;
 use trued_model::wire::ReplicaIdentity;
 use trued_model::wire::push::{RefCommand, RefName, RefSelection};
+use trued_model::write_gate::Permit;
 use trued_model::{ByteSize, Millis, Timestamp};
 use trued_notify::ReconcileTrigger;
 use trued_replication::metrics::PushMetrics;
@@ -233,7 +234,7 @@ type HandlerState = (Arc<PushCoordinator>, PushContext);
 async fn info(State((coordinator, context)): State<HandlerState>) -> Response {
     match advertise(&coordinator, context.repository, &context.client, 0).await {
         Ok(refs) => ([("content-type", responses::PUSH_ADVERTISEMENT_TYPE)], refs).into_response(),
-        Err(error) => responses::push_error(&error),
+        Err(error) => responses::refused(&error),
     }
 }
 
@@ -242,7 +243,7 @@ async fn receive(State((coordinator, context)): State<HandlerState>, request: Re
         request.into_body().into_data_stream().map(|chunk| chunk.map_err(std::io::Error::other));
     match receive_pack(&coordinator, &context, body.boxed()).await {
         Ok(result) => responses::streamed(responses::PUSH_RESULT_TYPE, result.report),
-        Err(error) => responses::push_error(&error),
+        Err(error) => responses::refused(&error),
     }
 }
 
@@ -468,7 +469,7 @@ async fn in_doubt_push_is_recovered_from_voters() {
         let commands = [command];
         let ready: Vec<_> = fleet.agents.iter().map(|test_agent| test_agent.id).collect();
         let request = OpenPushRequest {
-            repository: before.id,
+            permit: Permit::for_repair(before.id),
             router: "gone",
             base_version: before.version,
             push: PushEntry { pusher: "", commands: &commands },

@@ -126,6 +126,7 @@ fn git_lfs_pushes_and_clones_over_http_and_ssh() {
     assert!(added <= 64 << 10, "the transfers added {added} KiB");
 
     // Refs pushed without their objects give no access to those of another repository.
+    fleet.run_ok(&["repo", "label", "ssh", "external-lfs"]);
     git(&source, &["push", "--no-verify", &http_url("ssh"), "main"]);
     let stolen = try_git(root, &["clone", &http_url("ssh"), "stolen"]);
     let text = output_text(&stolen);
@@ -140,7 +141,7 @@ fn local_fleet_serves_objects_from_the_api_and_keeps_them_for_an_undelete() {
     }
     let up = LocalFleet::quiet(&["--fileservers", "1"]);
     up.policy().set(&["replication.minimum=1"]);
-    up.run_ok(&["repo", "create", "thing", "--replicas", "1"]);
+    up.run_ok(&["repo", "create", "thing", "--replicas", "1", "--label", "external-lfs"]);
     let root = up.sources();
     let url = clone_url(&up, "thing");
     let source = init(&root);

@@ -86,6 +86,7 @@ mod soak;
 mod ssh;
 mod storage_limits;
 mod takeover;
+mod tenants;
 mod tls;
 mod traces;
 mod traffic;

@@ -139,7 +139,7 @@ fn mirror_copies_lfs_objects_over_ssh_with_rotated_credentials() {
     up.environment.push(("TRUED_OUTBOUND__ALLOWED_NETWORKS", "127.0.0.1".into()));
     up.launch();
     up.policy().set(&["replication.default=1", "replication.minimum=1"]);
-    up.run_ok(&["repo", "create", "origin"]);
+    up.run_ok(&["repo", "create", "origin", "--label", "external-lfs"]);
     let root = up.sources();
     let origin = clone_url(&up, "origin");
     let source = lfs::init(&root);

@@ -143,7 +143,7 @@ fn repository_that_a_failover_forgot_keeps_its_id_and_is_recovered() {
     };
     retry(&["fileserver", "serve", "fs-2", "--reason", "a test"]);
     retry(&["fileserver", "set", "fs-1", "--weight", "0", "--reason", "a test"]);
-    retry(&["repo", "create", "second", "--replicas", "1"]);
+    retry(&["repo", "create", "second", "--replicas", "1", "--label", "external-lfs"]);
     fleet.agents[0].signal("CONT");
     assert!(fleet.json(&["repo", "show", "second"])["id"].as_i64() > first);
     wait_until("the router accepts a push", secs(60), || {

@@ -15,6 +15,7 @@ use trued_model::checksum::Checksum;
 use trued_model::fleet::ReplicaState;
 use trued_model::id::RepositoryId;
 use trued_model::wire::PackStats;
+use trued_model::write_gate::Permit;
 
 #[tokio::test]
 async fn repack_is_due_when_pushes_report_enough_unpacked_bytes() {
@@ -61,7 +62,7 @@ async fn push(
     let sum = blake3::hash(&row.version.to_le_bytes());
     let new = Checksum { key: 1, sum: *sum.as_bytes() };
     let opening = OpenPushRequest {
-        repository,
+        permit: Permit::for_repair(repository),
         router: "bench",
         base_version: row.version,
         push: PushEntry { pusher: "", commands: &[] },

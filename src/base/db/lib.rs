@@ -49,6 +49,7 @@ pub mod simulation;
 pub mod storage;
 pub mod topology;
 pub mod webhook_events;
+pub mod write_gate;
 
 #[cfg(any(test, feature = "test-util"))]
 pub mod testing;

@@ -42,6 +42,7 @@ pub mod record;
 pub mod recovery_hold;
 pub mod recovery_key;
 pub mod refname;
+pub mod refusal;
 pub mod request_counts;
 pub mod restore;
 pub mod revision;
@@ -60,6 +61,7 @@ pub mod traffic;
 pub mod units;
 pub mod version;
 pub mod wire;
+pub mod write_gate;
 
 pub use time::{Millis, Timestamp};
 pub use units::ByteSize;

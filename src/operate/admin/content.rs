@@ -17,7 +17,6 @@ pub mod refs;
 pub mod removals;
 pub mod repositories;
 pub mod rewind;
-mod storage_limits;
 pub(crate) mod strict_rules;
 mod upload_body;
 

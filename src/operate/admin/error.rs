@@ -6,6 +6,9 @@ use trued_goals::diagnostic::nearest;
 use trued_goals::session::GoalError;
 use trued_model::operator::{Operator, OperatorRole};
 use trued_model::push::RefUpdateError;
+use trued_model::record::UNRECORDED_REFUSAL;
+use trued_model::refusal::Refusal;
+use trued_model::refusal::RefusalKind;
 use trued_runtime::memory::MemoryError;
 
 /// The category of an [`AdminError`].
@@ -90,6 +93,23 @@ impl AdminError {
     pub fn hint(mut self, hint: impl Into<String>) -> Self {
         self.hint = Some(hint.into());
         self
+    }
+}
+
+impl From<Refusal> for AdminError {
+    fn from(Refusal { kind, reason, .. }: Refusal) -> Self {
+        match kind {
+            RefusalKind::NeedsAdmin => Self::needs_admin(reason),
+            RefusalKind::Invalid => Self::bad_request(reason),
+            RefusalKind::Overloaded | RefusalKind::Unavailable => Self::unavailable(reason),
+            RefusalKind::OverLimit => Self::refused(reason)
+                .hint("free space, or raise or pause the limit; docs/how-to/limit-storage.md"),
+            RefusalKind::Held if reason == UNRECORDED_REFUSAL => {
+                Self::refused(reason).hint("if the record is lost, add --accept-unrecorded")
+            }
+            RefusalKind::Held => Self::refused(reason).hint("`trued status` says what to run"),
+            _ => Self::refused(reason),
+        }
     }
 }
 

@@ -19,6 +19,7 @@ pub mod exceptions;
 mod expiry;
 pub mod fleet;
 pub mod forecasts;
+mod gate;
 pub mod inventory;
 pub mod limits;
 mod liveness;

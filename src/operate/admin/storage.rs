@@ -6,9 +6,11 @@ use trued_db::storage::repositories::forking::ForkOutcome;
 use trued_model::fleet::{Fileserver, Repository};
 use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::labels::Labels;
+use trued_model::operator::Operator;
 use trued_model::push::{RefListing, RefUpdateError, UndoError, UndoOrder, UndoPlan};
 use trued_model::wire::content::{Answer, ContentQuery};
 use trued_model::wire::push::{RefCommand, RefName};
+use trued_model::write_gate::Permit;
 use trued_replication::creation::fork::{ForkAdoption, ForkError};
 use trued_runtime::body::ByteStream;
 
@@ -27,7 +29,7 @@ pub struct ForkOrder {
     pub name: String,
     /// The short name of the only branch to copy.
     pub branch: Option<String>,
-    pub actor: String,
+    pub operator: Operator,
     pub reason: Option<String>,
     pub replication_factor: Option<u32>,
     /// Added to those of the source.
@@ -68,7 +70,7 @@ pub trait Storage: Send + Sync {
     /// are in the order of `commands`.
     fn update_refs<'a>(
         &'a self,
-        id: RepositoryId,
+        permit: Permit,
         actor: &'a str,
         commands: Vec<RefCommand>,
         atomic: bool,
@@ -77,7 +79,7 @@ pub trait Storage: Send + Sync {
     /// Points HEAD at `branch`, which is a full ref name.
     fn set_head<'a>(
         &'a self,
-        id: RepositoryId,
+        permit: Permit,
         actor: &'a str,
         branch: &'a str,
     ) -> BoxFuture<'a, Result<(), RefUpdateError>>;
@@ -85,7 +87,7 @@ pub trait Storage: Send + Sync {
     /// Fills an empty repository with refs and a pack of their objects.
     fn populate<'a>(
         &'a self,
-        id: RepositoryId,
+        permit: Permit,
         actor: &'a str,
         listing: RefListing,
         pack: ByteStream,
@@ -101,11 +103,7 @@ pub trait Storage: Send + Sync {
     ) -> BoxFuture<'a, Result<ForkOutcome, ForkError>>;
 
     /// Reverts pushes.
-    fn undo(
-        &self,
-        id: RepositoryId,
-        order: UndoOrder,
-    ) -> BoxFuture<'_, Result<UndoPlan, UndoError>>;
+    fn undo(&self, permit: Permit, order: UndoOrder) -> BoxFuture<'_, Result<UndoPlan, UndoError>>;
 
     /// Copies the changed records among `ids` to their replicas. The controller retries failures.
     fn deliver_records(&self, ids: RangeInclusive<RepositoryId>) -> BoxFuture<'_, ()>;

@@ -5,7 +5,6 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 use trued_api_types::MAX_REPLICATION_FACTOR;
 use trued_model::Millis;
-use trued_model::fleet::{MAX_REPOSITORY_NAME_LEN, RESERVED_NAME_PREFIX, is_repository_name};
 use trued_model::grant::Component;
 use trued_model::humanize::format_count;
 
@@ -85,29 +84,6 @@ pub fn normalize_url(text: &str) -> Result<&str, AdminError> {
     .hint("agents always use TLS, with the key in their credentials file"))
 }
 
-pub(crate) fn check_repository_name(name: &str) -> Result<(), AdminError> {
-    if !is_repository_name(name) {
-        return Err(AdminError::bad_request(format!(
-            "invalid repository name {name:?}: it must not have an empty, '.' or '..' segment, \
-             contain '@' or control characters, be a bare number, or exceed \
-             {MAX_REPOSITORY_NAME_LEN} bytes"
-        )));
-    }
-    Ok(())
-}
-
-/// Checks a name that a repository does not have yet.
-pub(crate) fn check_new_repository_name(name: &str) -> Result<(), AdminError> {
-    check_repository_name(name)?;
-    if name.starts_with(RESERVED_NAME_PREFIX) {
-        return Err(AdminError::bad_request(format!(
-            "invalid repository name {name:?}: names under {RESERVED_NAME_PREFIX} are reserved for \
-             the content API"
-        )));
-    }
-    Ok(())
-}
-
 pub(crate) fn check_replication_factor(replication_factor: u32) -> Result<(), AdminError> {
     if (1..=MAX_REPLICATION_FACTOR).contains(&replication_factor) {
         return Ok(());
@@ -143,24 +119,5 @@ mod tests {
         assert_eq!(duration_within(Millis(-1), allowed.clone()), None);
         assert_eq!(duration_within(Millis::ZERO, allowed.clone()), Some(Duration::ZERO));
         assert_eq!(duration_within(Millis(1_001), allowed), None);
-    }
-
-    #[test]
-    fn reserves_the_api_prefix_for_new_names_only() {
-        assert!(check_new_repository_name("api/x").is_err());
-        assert!(check_repository_name("api/x").is_ok());
-        for valid in ["api", "apis/x", "team/api/x"] {
-            assert!(check_new_repository_name(valid).is_ok(), "{valid}");
-        }
-    }
-
-    #[test]
-    fn rejects_ambiguous_repository_names() {
-        for valid in ["trued", "group/sub/repo", "Ünïcode", "a.b-c_d"] {
-            assert!(check_repository_name(valid).is_ok(), "{valid}");
-        }
-        for bad in ["", "/a", "a/", "a//b", "../a", "a/..", "12", "a\nb", "a@fs-1"] {
-            assert!(check_repository_name(bad).is_err(), "{bad}");
-        }
     }
 }

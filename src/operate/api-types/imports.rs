@@ -93,7 +93,7 @@ pub struct ImportQuery {
     pub replication_factor: Option<u32>,
     /// Labels that the repository starts with, as `KEY=VALUE,KEY=VALUE`. Placement rules see them.
     pub labels: Option<String>,
-    /// Exempts the content from storage limits, as for a restore. The audit log records it.
+    /// Exempts the content from storage limits, as for a restore. Needs the role `admin`.
     #[serde(default)]
     pub ignore_storage_limit: bool,
     /// The `avoid` of the `replanned` error that this request follows.

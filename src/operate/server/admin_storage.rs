@@ -19,8 +19,10 @@ use trued_model::fleet::{Fileserver, Repository};
 use trued_model::hidden_refs::HiddenRefs;
 use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::push::{RefListing, RefUpdateError, UndoError, UndoOrder, UndoPlan};
+use trued_model::refusal::Refusal;
 use trued_model::wire::content::{Answer, ContentQuery};
 use trued_model::wire::push::RefCommand;
+use trued_model::write_gate::Permit;
 use trued_object_store::lfs::LfsStore;
 use trued_replication::content;
 use trued_replication::creation::RepositoryCreator;
@@ -55,7 +57,8 @@ impl AgentStorage {
             name: &order.name,
             branch: order.branch.as_deref().map(str::as_bytes),
             hidden_refs: &self.hidden_refs,
-            user: &order.actor,
+            user: &order.operator.name,
+            actor: (&order.operator).into(),
             reason: order.reason.as_deref(),
             is_charged: false,
             replication_factor: order.replication_factor,
@@ -107,13 +110,14 @@ impl Storage for AgentStorage {
 
     fn update_refs<'a>(
         &'a self,
-        id: RepositoryId,
+        permit: Permit,
         actor: &'a str,
         commands: Vec<RefCommand>,
         atomic: bool,
     ) -> BoxFuture<'a, Result<Vec<RefOutcome>, RefUpdateError>> {
         Box::pin(async move {
-            let results = push::update_refs(&self.coordinator, id, actor, commands, atomic).await?;
+            let results =
+                push::update_refs(&self.coordinator, permit, actor, commands, atomic).await?;
             Ok(results
                 .into_iter()
                 .map(|(name, rejection)| RefOutcome { name, rejection })
@@ -123,21 +127,21 @@ impl Storage for AgentStorage {
 
     fn set_head<'a>(
         &'a self,
-        id: RepositoryId,
+        permit: Permit,
         actor: &'a str,
         branch: &'a str,
     ) -> BoxFuture<'a, Result<(), RefUpdateError>> {
-        push::set_head(&self.coordinator, id, actor, branch).boxed()
+        push::set_head(&self.coordinator, permit, actor, branch).boxed()
     }
 
     fn populate<'a>(
         &'a self,
-        id: RepositoryId,
+        permit: Permit,
         actor: &'a str,
         listing: RefListing,
         pack: ByteStream,
     ) -> BoxFuture<'a, Result<(), RefUpdateError>> {
-        push::populate(&self.coordinator, id, actor, listing, pack).boxed()
+        push::populate(&self.coordinator, permit, actor, listing, pack).boxed()
     }
 
     fn fork(&self, order: ForkOrder) -> BoxFuture<'_, Result<Repository, ForkError>> {
@@ -148,7 +152,7 @@ impl Storage for AgentStorage {
             let _ = sender.send(storage.run_fork(order).await);
         };
         self.coordinator.tasks.spawn_once(work.in_current_span());
-        let interrupted = || ForkError::Unavailable("the fork was interrupted".to_owned());
+        let interrupted = || ForkError::Refused(Refusal::unavailable("the fork was interrupted"));
         Box::pin(async move { receiver.await.unwrap_or_else(|_| Err(interrupted())) })
     }
 
@@ -159,12 +163,8 @@ impl Storage for AgentStorage {
         self.creator.adopt_fork(&self.coordinator.memory, self.lfs.as_ref(), adoption).boxed()
     }
 
-    fn undo(
-        &self,
-        id: RepositoryId,
-        order: UndoOrder,
-    ) -> BoxFuture<'_, Result<UndoPlan, UndoError>> {
-        push::undo(&self.coordinator, id, order).boxed()
+    fn undo(&self, permit: Permit, order: UndoOrder) -> BoxFuture<'_, Result<UndoPlan, UndoError>> {
+        push::undo(&self.coordinator, permit, order).boxed()
     }
 
     fn deliver_description(&self) -> BoxFuture<'_, trued_db::Result<usize>> {

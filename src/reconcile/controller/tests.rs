@@ -15,6 +15,7 @@ use trued_model::checksum::Checksum;
 use trued_model::fleet::Health;
 use trued_model::goal::GoalState;
 use trued_model::id::RepositoryId;
+use trued_model::write_gate::Permit;
 use trued_runtime::telemetry::metrics::{MetricSet as _, Registry};
 use trued_testkit::on_each_engine;
 
@@ -202,7 +203,7 @@ on_each_engine! {
             let ready = &fixture.ids;
             let commands = &[];
             let opening = OpenPushRequest {
-                repository: id,
+                permit: Permit::for_repair(id),
                 router: "r",
                 base_version,
                 push: PushEntry { pusher: "", commands },

@@ -4,6 +4,8 @@ use trued_db::DatabaseError;
 use trued_db::storage::guards::WriteOutcome;
 use trued_model::ByteSize;
 use trued_model::id::FileserverId;
+use trued_model::refusal::Refusal;
+use trued_model::refusal::RefusalKind;
 use trued_model::wire::RpcErrorCode;
 use trued_rpc::CallError;
 
@@ -82,6 +84,13 @@ impl StepOutcome {
                 _ => Self::failed(rejection.to_string()),
             },
         }
+    }
+}
+
+impl From<Refusal> for StepOutcome {
+    /// Only a hold ends by itself. After any other refusal, the goal must decide again.
+    fn from(Refusal { kind, reason, .. }: Refusal) -> Self {
+        if kind == RefusalKind::Held { Self::Unavailable(reason) } else { Self::Stale(reason) }
     }
 }
 

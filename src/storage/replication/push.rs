@@ -38,6 +38,7 @@ pub mod commands;
 mod commit;
 mod deadline;
 pub(crate) mod forking;
+mod lfs_pointers;
 mod limits;
 mod outcome;
 mod policy;
@@ -53,13 +54,12 @@ mod undo;
 mod upload;
 mod waiting;
 
-pub use access::{AccessCheck, AccessError};
+pub use access::{AccessCheck, access_revoked, authorizer_unavailable};
 pub use advertise::{advertise, advertise_empty};
-pub use outcome::{Refusal, RefusalKind};
 pub use policy::pre_receive::PreReceiveHook;
 pub use queue::PushQueues;
 pub use receive::first_push::receive_first_push;
-pub use receive::submit::{Submission, SubmitError, check_open_to_clients, submit};
+pub use receive::submit::{Submission, submit};
 pub use receive::{receive_pack, reject_unavailable};
 pub use ref_update::{is_empty, list_refs, populate, set_head, update_refs, update_refs_with_pack};
 pub use rules::BranchRuleCache;
@@ -230,42 +230,6 @@ impl PushResult {
     fn complete(report: impl Into<Bytes>) -> Self {
         let report: Bytes = report.into();
         Self { report: Box::pin(futures::stream::iter([Ok(report)])) }
-    }
-}
-
-/// Why no advertisement or status report can be sent. The request changed no ref.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum PushError {
-    /// The repository does not exist or was removed.
-    #[error("repository not found")]
-    NotFound,
-    /// The request stream failed before its end.
-    #[error("the push was interrupted")]
-    Interrupted,
-    /// The client uploaded too slowly. The message names the limit.
-    #[error("{0}")]
-    TooSlow(String),
-    /// The request is not a valid `git-receive-pack` request.
-    #[error("{0}")]
-    Malformed(String),
-    /// The commands exceed the size limit.
-    #[error("{0}")]
-    TooLarge(String),
-    /// A limit is reached, usually the client's share of memory. The client may retry.
-    #[error("{0}")]
-    Overloaded(String),
-    /// Pushes are temporarily unavailable, and the client may retry.
-    #[error("{0}")]
-    Unavailable(String),
-}
-
-impl PushError {
-    /// Converts the failure of a request body.
-    fn from_body(error: &std::io::Error) -> Self {
-        match error.kind() {
-            std::io::ErrorKind::TimedOut => Self::TooSlow(error.to_string()),
-            _ => Self::Interrupted,
-        }
     }
 }
 

@@ -169,7 +169,7 @@ async fn handle(
 
     // Other errors take precedence, so that a client is asked for its credentials first.
     if let Some(invalid) = invalid_body
-        && matches!(result, Ok(_) | Err(GitError::InvalidRequest(_) | GitError::Push(_)))
+        && matches!(result, Ok(_) | Err(GitError::InvalidRequest(_) | GitError::Refused(_)))
     {
         return invalid.response();
     }

@@ -26,6 +26,7 @@ use trued_model::wire::read::{
     CloneFilter, FailureKind, FailureReport, Frame, GitFailure, RefState,
 };
 use trued_model::wire::{RpcError, RpcErrorCode};
+use trued_model::write_gate::Permit;
 use trued_notify::ReconcileTrigger;
 use trued_replication::push;
 use trued_rpc::AgentClient;
@@ -562,7 +563,9 @@ async fn rename_and_removal_take_effect_immediately() {
     let fixture = Fixture::open(&[AgentBehaviour::Serve]).await;
     let db = fixture.scratch.database();
     assert_eq!(fixture.get(REFS).await.0, StatusCode::OK);
-    repositories::rename(db, RepositoryId(1), "team/other").await.unwrap();
+    repositories::rename(db, RepositoryId(1), &Permit::for_repair("team/other".to_owned()))
+        .await
+        .unwrap();
     let redirected = trued_testkit::http::http_get(format!("{}{REFS}", fixture.url)).await.unwrap();
     assert_eq!(redirected.url().path(), "/team/other/info/refs");
     assert_eq!(status_and_body(redirected).await.0, StatusCode::OK);
@@ -571,7 +574,7 @@ async fn rename_and_removal_take_effect_immediately() {
         assert_eq!(fixture.get(path).await.0, StatusCode::NOT_FOUND, "{path}");
     }
     assert_eq!(fixture.get("/team/other/info/refs").await.0, StatusCode::FORBIDDEN, "dumb HTTP");
-    repositories::remove(db, RepositoryId(1)).await.unwrap();
+    repositories::remove(db, Permit::for_repair(RepositoryId(1))).await.unwrap();
     assert_eq!(fixture.get(REFS).await.0, StatusCode::NOT_FOUND);
     fixture.close().await;
 }
@@ -592,10 +595,7 @@ async fn auto_create_errors_are_visible_to_git() {
         "{text}"
     );
     let (status, text) = fixture.get(&discovery_path("team/it.git.git")).await;
-    assert!(
-        status == StatusCode::BAD_REQUEST && text.contains("it would shadow the name"),
-        "{text}"
-    );
+    assert!(status == StatusCode::BAD_REQUEST && text.contains("would shadow the name"), "{text}");
     assert_eq!(fixture.get(&discovery_path("team/new.git")).await.0, StatusCode::OK);
     let command = format!("{} {} refs/heads/main\0report-status", "0".repeat(40), "a".repeat(40));
     let request = trued_testkit::http::http_client()
@@ -621,7 +621,9 @@ async fn a_former_name_reveals_nothing_without_access_to_the_current_name() {
     let factors = trued_model::revision::ReplicationPolicy { default: 1, minimum: 1 };
     trued_db::policy::fleet_settings::set_factors(db, factors).await.unwrap();
     let valid = create_token(db, 1, Access::Write, "team/*", None).await;
-    repositories::rename(db, RepositoryId(1), "secret/it").await.unwrap();
+    repositories::rename(db, RepositoryId(1), &Permit::for_repair("secret/it".to_owned()))
+        .await
+        .unwrap();
     let client = trued_runtime::http::plain_client_builder().unwrap().build().unwrap();
     let url = format!("{}/team/it.git", fixture.url);
     for service in ["git-upload-pack", "git-receive-pack"] {

@@ -166,7 +166,7 @@ pub fn back_up_and_restore(client: &mut Client, source: &Repository) -> Option<(
     let _creating = client.model.creations.read();
     let new = owner.first_repository_name();
     let restore = ["backup", "restore", &name, "--from", store, "--point", point, "--name", &new];
-    client.insist(|client| client.command(Role::Operator, Some(source), &restore).served())?;
+    client.insist(|client| client.command(Role::Admin, Some(source), &restore).served())?;
     let restored = check_copy(client, source, owner, started)?;
     eprintln!("restored {source} as {restored}");
     publish(client, restored);

@@ -164,6 +164,8 @@ def lfs_files_come_from_their_own_repository():
     same(api.raw("/contents/b.bin"), pointer(content))
 
     for other in [Client("/repos/acme/media-fork"), create("media-unrelated")]:
-        write(other, {"forged.bin": pointer(content), "absent.bin": pointer(b"no")}).expect(201)
+        pointers = {"forged.bin": pointer(content), "absent.bin": pointer(b"no")}
+        assert "git lfs push --all" in write(other, pointers).expect(422).json()["message"]
+        write(other, {**pointers, ".lfsconfig": b""}).expect(201)
         forged = download(other, "forged.bin").expect(404)
         same(forged.body, download(other, "absent.bin").expect(404).body)

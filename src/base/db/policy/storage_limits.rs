@@ -1,36 +1,8 @@
-//! Looks up whether a storage limit refuses growth. A push learns that from its
-//! [state](crate::serving::pushes::state) instead.
-
-use trued_model::finding::Subject;
-use trued_model::id::RepositoryId;
-use trued_model::published::owner_of;
-use trued_model::storage_limit::GrowthRefusal;
+//! Records which goals are storage limits. The [gate](crate::write_gate) reads their findings.
 
 use crate::engine::transaction::Tx;
 use crate::engine::values::Strings;
 use crate::{Database, Result};
-
-/// Returns why the repository may not grow, because of its own finding or that of its owner.
-pub async fn of_repository(db: &Database, id: RepositoryId) -> Result<Option<GrowthRefusal>> {
-    let sql = r"/* storage_limits::of_repository */
-        SELECT reason
-          FROM repository_refusals
-         WHERE repository_id = $1";
-    let reason: Option<Option<String>> = db.read(sql).bind(id).optional_scalar().await?;
-    Ok(reason.flatten().as_deref().map(GrowthRefusal::new))
-}
-
-/// Returns why the owner of a repository name may not get another repository.
-pub async fn of_new_name(db: &Database, name: &str) -> Result<Option<GrowthRefusal>> {
-    let sql = r"/* storage_limits::of_new_name */
-        SELECT min((SELECT COALESCE(n.reason, n.goal)
-                      FROM findings n
-                     WHERE n.goal = l.goal AND n.subject = $1))
-          FROM storage_limits l";
-    let subject = Subject::Owner(owner_of(name).to_owned()).to_string();
-    let reason: Option<String> = db.read(sql).bind(&subject).scalar().await?;
-    Ok(reason.as_deref().map(GrowthRefusal::new))
-}
 
 /// Returns the goals whose findings refuse growth now.
 pub async fn in_force(db: &Database) -> Result<Vec<String>> {

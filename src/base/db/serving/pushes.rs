@@ -23,6 +23,7 @@ use trued_model::id::{FileserverId, RackId, RepositoryId};
 use trued_model::push::{PotentialVoter, QuorumUnavailable, VoterSelection, select_voters};
 use trued_model::wire::PackStats;
 use trued_model::wire::push::RefCommand;
+use trued_model::write_gate::Permit;
 use trued_model::{ByteSize, Millis};
 
 use crate::engine::transaction::{Tx, retry_conflicts};
@@ -116,7 +117,7 @@ pub struct PushEntry<'a> {
 
 #[derive(Debug, Clone)]
 pub struct OpenPushRequest<'a> {
-    pub repository: RepositoryId,
+    pub permit: Permit,
     /// The coordinating router.
     pub router: &'a str,
     /// The version against which the commands were validated.
@@ -175,11 +176,11 @@ pub async fn open(db: &Database, request: &OpenPushRequest<'_>) -> Result<OpenOu
 async fn try_open(db: &Database, request: &OpenPushRequest<'_>) -> Result<OpenOutcome> {
     let mut tx = Tx::begin(db).await?;
     // Returning early rolls the epoch back.
-    let Some(epoch) = next_epoch(&mut tx, request.repository, request.min_epoch).await? else {
+    let Some(epoch) = next_epoch(&mut tx, request.permit.id(), request.min_epoch).await? else {
         return Ok(OpenOutcome::Removed);
     };
     let Some(PushState { repository: row, blockers, replicas, .. }) =
-        locked_state(&mut tx, request.repository).await?
+        locked_state(&mut tx, request.permit.id()).await?
     else {
         return Ok(OpenOutcome::Removed);
     };
@@ -257,7 +258,7 @@ async fn insert(
             FROM clock
           RETURNING id",
     )
-    .bind(request.repository)
+    .bind(request.permit.id())
     .bind(request.base_version)
     .bind(epoch)
     .bind(request.router)

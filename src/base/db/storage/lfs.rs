@@ -6,6 +6,7 @@
 
 use trued_model::id::RepositoryId;
 use trued_model::lfs::LfsState;
+use trued_model::write_gate::Permit;
 use trued_model::{ByteSize, Timestamp};
 
 use super::{backups, records};
@@ -92,11 +93,11 @@ pub async fn oldest(
 /// object was purged meanwhile. The purge is then repeated, which deletes the new copy.
 pub async fn record_stored(
     db: &Database,
-    id: RepositoryId,
+    permit: Permit,
     oid: &str,
     size: ByteSize,
 ) -> Result<bool> {
-    retry_conflicts(|| try_record_stored(db, id, oid, size)).await
+    retry_conflicts(|| try_record_stored(db, permit.id(), oid, size)).await
 }
 
 async fn try_record_stored(

@@ -92,11 +92,6 @@ pub async fn page(db: &Database, after: RepositoryId, limit: i64) -> Result<Vec<
     .await
 }
 
-/// Formats the error for a client that writes to a mirror of `url`.
-pub fn refusal_message(url: &str) -> String {
-    format!("this repository is a read-only mirror: push to {url}")
-}
-
 /// Returns a mirror's credentials, if any. Returns `None` if the URL has changed since `mirror`
 /// was read, so that new credentials are never sent to a previous upstream.
 pub async fn credentials(db: &Database, mirror: &Mirror) -> Result<Option<Sealed>> {

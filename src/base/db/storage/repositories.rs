@@ -11,6 +11,7 @@ use trued_model::attempt::{Attempt, FactorChange};
 use trued_model::audit::AuditAction;
 use trued_model::fleet::{Replica, Repository};
 use trued_model::id::{FileserverId, RepositoryId};
+use trued_model::write_gate::Permit;
 use trued_model::{Millis, Timestamp};
 
 use super::backups::{self, BackupKind};
@@ -361,22 +362,22 @@ const LOST_PURGE_GRACE: Duration = Duration::from_mins(2);
 ///
 /// # Errors
 /// Fails if the repository does not exist.
-pub async fn remove(db: &dyn Transactional, id: RepositoryId) -> Result<Repository> {
-    retry_conflicts(|| try_remove(db, id, None)).await
+pub async fn remove(db: &dyn Transactional, permit: Permit) -> Result<Repository> {
+    retry_conflicts(|| try_remove(db, permit.id(), None)).await
 }
 
 /// A removal that an operator or a client has requested.
 #[derive(Debug)]
 pub struct RequestedRemoval<'a> {
-    id: RepositoryId,
+    permit: Permit,
     name: &'a str,
     pub replica_count: usize,
 }
 
 impl<'a> RequestedRemoval<'a> {
     /// Reads what the audit entry records. Changes nothing.
-    pub async fn prepare(db: &Database, id: RepositoryId, name: &'a str) -> Result<Self> {
-        Ok(Self { id, name, replica_count: replicas_of(db, &[id]).await?.len() })
+    pub async fn prepare(db: &Database, permit: Permit, name: &'a str) -> Result<Self> {
+        Ok(Self { permit, name, replica_count: replicas_of(db, &[permit.id()]).await?.len() })
     }
 
     /// Runs [`remove`] in one transaction with its audit entry.
@@ -386,9 +387,9 @@ impl<'a> RequestedRemoval<'a> {
             action: AuditAction::RepoRemove,
             subject: self.name,
             reason: Some(reason),
-            detail: serde_json::json!({ "id": self.id, "replicas": self.replica_count }),
+            detail: serde_json::json!({ "id": self.permit.id(), "replicas": self.replica_count }),
         });
-        remove(&audited, self.id).await.map(drop)
+        remove(&audited, self.permit).await.map(drop)
     }
 }
 
@@ -399,10 +400,11 @@ impl<'a> RequestedRemoval<'a> {
 /// the attempt has lost its lease.
 pub async fn remove_if_unchanged(
     db: &dyn Transactional,
+    permit: Permit,
     checked: &Repository,
     attempt: &Attempt,
 ) -> Result<Repository> {
-    retry_conflicts(|| try_remove(db, checked.id, Some((checked, attempt)))).await
+    retry_conflicts(|| try_remove(db, permit.id(), Some((checked, attempt)))).await
 }
 
 /// The caller must hold the repository's row lock, which blocks pushes and later attempts.
@@ -482,14 +484,18 @@ async fn try_remove(
     Ok(before)
 }
 
-/// Restores a removed repository and all its replicas under `name`, and flags the replicas for
+/// Restores a removed repository and all its replicas under the permit's name, and flags them for
 /// verification. A replica that was being purged stays out of sync until it is rebuilt.
 ///
 /// # Errors
 /// Fails if the repository is not removed, the name is used by a repository or an import, a purge
 /// may be running, or no healthy replica remains.
-pub async fn undelete(db: &dyn Transactional, id: RepositoryId, name: &str) -> Result<Repository> {
-    retry_conflicts(|| try_undelete(db, id, name)).await
+pub async fn undelete(
+    db: &dyn Transactional,
+    id: RepositoryId,
+    permit: &Permit<String>,
+) -> Result<Repository> {
+    retry_conflicts(|| try_undelete(db, id, permit.name())).await
 }
 
 /// Fails as [`undelete`] would, but changes nothing.
@@ -615,8 +621,12 @@ async fn ensure_restorable(tx: &mut Tx, id: RepositoryId) -> Result<()> {
 ///
 /// # Errors
 /// Fails if the repository does not exist or the name is used by a repository or an import.
-pub async fn rename(db: &dyn Transactional, id: RepositoryId, name: &str) -> Result<()> {
-    retry_conflicts(|| try_rename(db, id, name)).await
+pub async fn rename(
+    db: &dyn Transactional,
+    id: RepositoryId,
+    permit: &Permit<String>,
+) -> Result<()> {
+    retry_conflicts(|| try_rename(db, id, permit.name())).await
 }
 
 /// Fails as [`rename`] would, but changes nothing.

@@ -10,6 +10,7 @@ use trued_model::ByteSize;
 use trued_model::attempt::AttemptEvent;
 use trued_model::fleet::ReplicaState;
 use trued_model::id::{FileserverId, RepositoryId};
+use trued_model::write_gate::Permit;
 
 use super::attempts::{STEPS, ending, setup};
 use super::{STATEMENTS, execute, fileservers, query_i64, repository, test_checksum};
@@ -119,7 +120,7 @@ impl<'a> Fleet<'a> {
         ] {
             execute(self.db, sql).await;
         }
-        repositories::remove(self.db, self.ids[3]).await.unwrap();
+        repositories::remove(self.db, Permit::for_repair(self.ids[3])).await.unwrap();
     }
 }
 
@@ -304,7 +305,7 @@ async fn only_the_repository_with_an_outdated_lease_waits() {
             route_leases::record(db, name, name).await.unwrap();
         }
         execute(db, "UPDATE route_leases SET expires_at = expires_at + 3600000").await;
-        repositories::remove(db, fleet.ids[1]).await.unwrap();
+        repositories::remove(db, Permit::for_repair(fleet.ids[1])).await.unwrap();
         let read = |id| batches::read(db, route_leases::LeaseRead(id));
         let waits = each(&fleet.ids, read).await;
         let waits: Vec<_> = waits.into_iter().map(|wait| !wait.unwrap().is_zero()).collect();

@@ -1,9 +1,12 @@
 //! Tests of changing and adopting branch rules.
 
+use crate::storage::repositories;
+use crate::write_gate::permit_name;
 use futures::future::join_all;
 use trued_model::branch_rules::{BranchRule, BranchRules};
+use trued_model::write_gate::{Actor, Permit, Write};
 
-use super::{execute, on_each_engine};
+use super::{execute, fileservers, on_each_engine, repository};
 use crate::policy::branch_rules::{adopt, current, remove, set};
 
 fn rule(name: &str) -> BranchRule {
@@ -12,6 +15,20 @@ fn rule(name: &str) -> BranchRule {
 }
 
 on_each_engine! {
+    async fn only_an_admin_reuses_the_name_of_a_protected_repository(db) {
+        let id = repository(db, "site", 3, &fileservers(db, 3).await).await.id;
+        repositories::remove(db, Permit::for_repair(id)).await.unwrap();
+        let may_create = async |actor, name| {
+            permit_name(db, Write::Create, actor, name, None).await.unwrap().is_ok()
+        };
+        assert!(may_create(Actor::Operator, "site").await);
+
+        set(db, &BranchRule { repositories: vec!["**".to_owned()], ..rule("a") }).await.unwrap();
+        assert!(!may_create(Actor::Operator, "site").await);
+        assert!(may_create(Actor::Admin, "site").await);
+        assert!(may_create(Actor::Operator, "unused").await);
+    }
+
     async fn concurrent_changes_are_all_kept(db) {
         assert_eq!(current(db).await.unwrap(), BranchRules::default());
         let rules = ["a", "b", "c", "d"].map(rule);

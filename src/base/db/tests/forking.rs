@@ -8,6 +8,7 @@ use trued_model::fleet::ObjectFormat;
 use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::labels::Labels;
 use trued_model::placement::NewRepository;
+use trued_model::write_gate::Permit;
 
 use super::{execute, fileservers, on_each_engine, query_i64, repository, test_checksum};
 use crate::Database;
@@ -67,7 +68,7 @@ impl Parent {
         let name = unfinished::find(db, id).await.unwrap().map(|fork| fork.plan.name);
         let fork = WrittenFork {
             id,
-            name: &name.unwrap_or_default(),
+            permit: &Permit::for_repair(name.unwrap_or_default()),
             source: self.id,
             source_version: 1,
             branch: self.branch,
@@ -261,7 +262,7 @@ on_each_engine! {
         let parent = Parent::new(db).await;
         let oids = ["kept".to_owned(), "secret".to_owned()];
         for oid in &oids {
-            lfs::record_stored(db, parent.id, oid, ByteSize::new(1)).await.unwrap();
+            lfs::record_stored(db, Permit::for_repair(parent.id), oid, ByteSize::new(1)).await.unwrap();
         }
         let id = parent.begin(db, "a").await.unwrap();
         lfs::purge(db, parent.id, &oids[1..]).await.unwrap();
@@ -275,7 +276,7 @@ on_each_engine! {
         let id = parent.begin(db, "b").await.unwrap();
         execute(db, "UPDATE prune_requests SET version = 2").await;
         assert_eq!(parent.finish(db, id, "1", &[]).await, ForkOutcome::SourceChanged);
-        repositories::remove(db, parent.id).await.unwrap();
+        repositories::remove(db, Permit::for_repair(parent.id)).await.unwrap();
         assert_eq!(parent.finish(db, id, "1", &[]).await, ForkOutcome::SourceRemoved);
         assert_eq!(repositories::by_name(db, "b").await.unwrap(), None);
     }

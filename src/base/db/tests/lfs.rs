@@ -3,6 +3,7 @@
 use trued_model::ByteSize;
 use trued_model::id::RepositoryId;
 use trued_model::lfs::LfsState;
+use trued_model::write_gate::Permit;
 
 use super::{fileservers, on_each_engine, repository};
 use crate::Database;
@@ -23,7 +24,7 @@ on_each_engine! {
             .await
             .unwrap();
         let before = record(db, id).await;
-        assert!(lfs::record_stored(db, id, "x", ByteSize::new(2)).await.unwrap());
+        assert!(lfs::record_stored(db, Permit::for_repair(id), "x", ByteSize::new(2)).await.unwrap());
         lfs::record_states(db, id, &[(&before, LfsState::Missing)]).await.unwrap();
         let after = record(db, id).await;
         assert_eq!(after.state, LfsState::Intact);
@@ -38,7 +39,7 @@ on_each_engine! {
             .await
             .unwrap();
         assert_eq!(record(db, id).await.state, LfsState::Purged);
-        assert!(!lfs::record_stored(db, id, "x", ByteSize::new(1)).await.unwrap());
+        assert!(!lfs::record_stored(db, Permit::for_repair(id), "x", ByteSize::new(1)).await.unwrap());
         assert_eq!(record(db, id).await.state, LfsState::Purging, "the new copy must be deleted");
     }
 }

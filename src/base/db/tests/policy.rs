@@ -3,6 +3,7 @@
 use crate::{Database, DatabaseError, Result, rebuild};
 use trued_model::labels::{LabelChange, MAX_LABELS};
 use trued_model::revision::ReplicationPolicy;
+use trued_model::write_gate::Permit;
 
 use super::{execute, fileservers, on_each_engine, query_i64, repository};
 use crate::policy::fleet_settings;
@@ -78,12 +79,12 @@ on_each_engine! {
         let owner = LabelOwner::Repository;
         let id = repository(db, "a", 1, &servers).await.id;
         label(db, owner, &[id.0], &["tier=prod"]).await.unwrap();
-        repositories::remove(db, id).await.unwrap();
-        repositories::undelete(db, id, "b").await.unwrap();
+        repositories::remove(db, Permit::for_repair(id)).await.unwrap();
+        repositories::undelete(db, id, &Permit::for_repair("b".to_owned())).await.unwrap();
         assert_eq!(shown(db, owner, id.0).await, "tier=prod");
         // Without replicas, removal purges the repository immediately.
         execute(db, "DELETE FROM replicas").await;
-        repositories::remove(db, id).await.unwrap();
+        repositories::remove(db, Permit::for_repair(id)).await.unwrap();
         assert_eq!(query_i64(db, "SELECT count(*) FROM repository_labels").await, 0);
     }
 

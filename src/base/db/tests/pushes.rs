@@ -6,6 +6,7 @@ use trued_model::fleet::Replica;
 use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::wire::PackStats;
 use trued_model::wire::push::{RefCommand, RefName};
+use trued_model::write_gate::Permit;
 use trued_model::{ByteSize, Millis, Timestamp};
 
 use super::{
@@ -53,7 +54,7 @@ async fn try_open_batch(
     let commands = commands();
     let new = test_checksum(2);
     let opening = OpenPushRequest {
-        repository: id,
+        permit: Permit::for_repair(id),
         router: "r1",
         base_version,
         push: PushEntry { pusher: "ann", commands: &commands },

@@ -3,6 +3,7 @@
 use trued_model::ByteSize;
 use trued_model::fleet::ObjectFormat;
 use trued_model::id::{FileserverId, RepositoryId};
+use trued_model::write_gate::Permit;
 
 use super::{execute, fileservers, on_each_engine, query_i64, repository, test_checksum};
 use crate::rebuild::{RestoredReplica, RestoredRepository, RollForward, restore, roll_forward};
@@ -50,7 +51,7 @@ on_each_engine! {
             2
         );
         let removed = repositories::removed_by_name(db, "dup").await.unwrap();
-        repositories::undelete(db, removed[0].id, "old").await.unwrap();
+        repositories::undelete(db, removed[0].id, &Permit::for_repair("old".to_owned())).await.unwrap();
     }
 
     async fn rolls_forward_refs_placement_and_epochs_once(db) {

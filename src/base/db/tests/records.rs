@@ -9,6 +9,7 @@ use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::labels::LabelChange;
 use trued_model::mirror::RefPatterns;
 use trued_model::record::RepositoryRecord;
+use trued_model::write_gate::Permit;
 
 use super::{execute, fileservers, on_each_engine, query_i64, repository, test_checksum};
 use crate::Database;
@@ -108,11 +109,11 @@ on_each_engine! {
         check(false).await;
         prunes::request(db, id, &[]).await.unwrap();
         check(false).await;
-        repositories::rename(db, id, "b").await.unwrap();
+        repositories::rename(db, id, &Permit::for_repair("b".to_owned())).await.unwrap();
         check(false).await;
-        repositories::remove(db, id).await.unwrap();
+        repositories::remove(db, Permit::for_repair(id)).await.unwrap();
         check(false).await;
-        repositories::undelete(db, id, "c").await.unwrap();
+        repositories::undelete(db, id, &Permit::for_repair("c".to_owned())).await.unwrap();
         check(false).await;
 
         let import = repositories::plan_import(db, "d", ObjectFormat::Sha1, 1, ByteSize::ZERO, &on);
@@ -182,12 +183,12 @@ on_each_engine! {
         label(db, id, "region=eu").await;
         assert_eq!(load(db, id).await, None);
         assert_eq!(records::unrecorded(db).await.unwrap(), ["a"]);
-        assert!(pushes::blockers(db, id).await.unwrap().recovery_refusal.is_some());
+        assert!(pushes::blockers(db, id).await.unwrap().conditions.is_unrecorded);
         deliver(db).await;
 
         records::accept_unrecorded(db, &[id]).await.unwrap();
         assert_eq!(load(db, id).await.unwrap().labels.formatted(), ["region=eu"]);
         assert_eq!(deliver(db).await, on);
-        assert_eq!(pushes::blockers(db, id).await.unwrap().recovery_refusal, None);
+        assert!(!pushes::blockers(db, id).await.unwrap().conditions.is_unrecorded);
     }
 }

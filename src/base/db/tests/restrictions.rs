@@ -7,6 +7,7 @@ use trued_model::finding::Subject;
 use trued_model::id::RepositoryId;
 use trued_model::labels::{LabelChange, Labels};
 use trued_model::placement::RuleResult;
+use trued_model::write_gate::Permit;
 
 use super::{
     Database, Duration, FileserverId, evaluate, execute, fileservers, on_each_engine, repository,
@@ -86,7 +87,7 @@ on_each_engine! {
         let id = repository(db, "a", 1, &servers).await.id;
         let results: RuleResults = [(id, vec![rule("eu", true, &[])])].into();
         restrictions::record(db, &results, &servers).await.unwrap();
-        repositories::rename(db, id, "b").await.unwrap();
+        repositories::rename(db, id, &Permit::for_repair("b".to_owned())).await.unwrap();
         assert!(!is_known(db, id).await);
 
         let objects = BTreeMap::from([(id.0, "b".to_owned())]);
@@ -102,8 +103,8 @@ on_each_engine! {
         }
 
         for name in ["b", "c"] {
-            repositories::remove(db, id).await.unwrap();
-            repositories::undelete(db, id, name).await.unwrap();
+            repositories::remove(db, Permit::for_repair(id)).await.unwrap();
+            repositories::undelete(db, id, &Permit::for_repair(name.to_owned())).await.unwrap();
             assert_eq!(is_known(db, id).await, name == "b");
         }
     }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use trued_model::fleet::{Health, Intent, ReplicaState};
 use trued_model::id::FileserverId;
+use trued_model::write_gate::Permit;
 
 use super::{execute, fileservers, on_each_engine, query_i64, repository};
 use crate::serving::pushes;
@@ -91,7 +92,7 @@ on_each_engine! {
             Some((bare.id, 0)),
             "the repository exists but has no readable replica"
         );
-        repositories::remove(db, bare.id).await.unwrap();
+        repositories::remove(db, Permit::for_repair(bare.id)).await.unwrap();
         assert_eq!(found("it", "it").await, None);
     }
 
@@ -109,16 +110,16 @@ on_each_engine! {
             (first, "d"),
             (second, "a"),
         ] {
-            repositories::rename(db, id, name).await.unwrap();
+            repositories::rename(db, id, &Permit::for_repair(name.to_owned())).await.unwrap();
             assert_eq!(target().await.as_deref(), Some(name));
         }
-        repositories::remove(db, second).await.unwrap();
+        repositories::remove(db, Permit::for_repair(second)).await.unwrap();
         assert_eq!(
             target().await,
             None,
             "clients of a removed repository must not reach another one"
         );
-        repositories::undelete(db, second, "z").await.unwrap();
+        repositories::undelete(db, second, &Permit::for_repair("z".to_owned())).await.unwrap();
         assert_eq!(target().await.as_deref(), Some("z"));
     }
 

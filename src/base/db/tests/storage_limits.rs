@@ -9,13 +9,15 @@ use trued_model::finding::Subject;
 use trued_model::id::RepositoryId;
 use trued_model::rng::Rng;
 use trued_model::wire::PackStats;
+use trued_model::write_gate::Permit;
+use trued_model::write_gate::{Actor, Write};
 
 use super::{
     STATEMENTS, execute, fileservers, merge, merge_target, next_tick, on_each_engine, query_i64,
     repository, violation,
 };
 use crate::Database;
-use crate::policy::{exceptions, storage_limits};
+use crate::policy::exceptions;
 use crate::reconcile::circuit_breakers;
 use crate::reconcile::findings::MergeParams;
 use crate::reconcile::goals::{self, GoalRegistration};
@@ -29,17 +31,16 @@ const USAGE: &str = r"
       FROM owner_usage
      ORDER BY owner";
 const RECOUNT: &str = r"
-    SELECT owner, count(*), CAST(sum(bytes - shared + lfs) AS BIGINT), CAST(sum(lfs) AS BIGINT),
-           CAST(sum(shared) AS BIGINT)
-      FROM (SELECT owner, bytes,
+    SELECT owner, CAST(sum(live) AS BIGINT), CAST(sum(bytes - shared + lfs) AS BIGINT),
+           CAST(sum(lfs * live) AS BIGINT), CAST(sum(shared) AS BIGINT)
+      FROM (SELECT owner, bytes, CASE WHEN removed_at IS NULL THEN 1 ELSE 0 END AS live,
                    (SELECT COALESCE(max(r.shared_bytes), 0)
                       FROM replicas r
                      WHERE r.repository_id = p.id) AS shared,
                    (SELECT COALESCE(sum(o.bytes), 0)
                       FROM lfs_objects o
                      WHERE o.repository_id = p.id AND o.state = 'intact') AS lfs
-              FROM repositories p
-             WHERE removed_at IS NULL) AS sizes
+              FROM repositories p) AS sizes
      GROUP BY owner
      ORDER BY owner";
 
@@ -85,6 +86,11 @@ async fn report(db: &Database, subjects: &[Subject]) {
     merge(db, params, &rows).await;
 }
 
+async fn may_create(db: &Database, name: &str) -> bool {
+    let decision = crate::write_gate::permit_name(db, Write::Create, Actor::Client, name, None);
+    decision.await.unwrap().is_ok()
+}
+
 async fn two_owners(db: &Database) -> [RepositoryId; 3] {
     let on = fileservers(db, 3).await;
     let ids = [
@@ -101,9 +107,9 @@ async fn refused(db: &Database, ids: [RepositoryId; 3]) -> Vec<bool> {
     let mut refused = Vec::new();
     for id in ids {
         STATEMENTS.set(0);
-        let refusal = pushes::state(db, id).await.unwrap().unwrap().blockers.growth_refusal;
+        let refusal =
+            pushes::state(db, id).await.unwrap().unwrap().blockers.conditions.storage_limit;
         assert_eq!(STATEMENTS.get(), 1);
-        assert_eq!(refusal, storage_limits::of_repository(db, id).await.unwrap());
         refused.push(refusal.is_some());
     }
     refused
@@ -123,15 +129,15 @@ on_each_engine! {
             // A change that does not suit the repository's state is refused, and must not count.
             match below(11) {
                 0 if ids.len() < 6 => ids.push(repository(db, &name, 3, &on).await.id),
-                1 => drop(repositories::rename(db, id, &name).await),
-                2 => drop(repositories::remove(db, id).await),
-                3 => drop(repositories::undelete(db, id, &name).await),
-                4 | 5 => drop(lfs::record_stored(db, id, &oid, size).await),
+                1 => drop(repositories::rename(db, id, &Permit::for_repair(name.clone())).await),
+                2 => drop(repositories::remove(db, Permit::for_repair(id)).await),
+                3 => drop(repositories::undelete(db, id, &Permit::for_repair(name.clone())).await),
+                4 | 5 => drop(lfs::record_stored(db, Permit::for_repair(id), &oid, size).await),
                 6 => lfs::purge(db, id, &[oid]).await.unwrap(),
                 7 => {
                     owners::fold_changes(db).await.unwrap();
                     let counted = "SELECT value FROM counters WHERE name = 'owners'";
-                    let actual = "SELECT count(*) FROM owner_usage";
+                    let actual = "SELECT count(*) FROM owner_usage WHERE repositories > 0";
                     assert_eq!(query_i64(db, counted).await, query_i64(db, actual).await);
                 }
                 _ => {
@@ -168,7 +174,7 @@ on_each_engine! {
             ("2", vec![grown("acme", 14)]),
         ] {
             execute(db, "UPDATE owners SET grown_since = grown_since - 86400000").await;
-            lfs::record_stored(db, id, oid, ByteSize::new(7)).await.unwrap();
+            lfs::record_stored(db, Permit::for_repair(id), oid, ByteSize::new(7)).await.unwrap();
             owners::fold_changes(db).await.unwrap();
             assert_eq!(owners::fastest_growing(db, 3).await.unwrap(), expected);
         }
@@ -176,7 +182,7 @@ on_each_engine! {
 
     async fn sampled_plan_sees_the_whole_usage_of_its_owners(db) {
         let [id, ..] = two_owners(db).await;
-        lfs::record_stored(db, id, "1", ByteSize::new(7)).await.unwrap();
+        lfs::record_stored(db, Permit::for_repair(id), "1", ByteSize::new(7)).await.unwrap();
         let copy = SimulationDatabase::create().await.unwrap();
         copy.restore(&Snapshot::read(db, &copy, Some(&[id])).await.unwrap()).await.unwrap();
         assert_eq!(usage(copy.database(), USAGE).await, [("acme".to_owned(), 2, 207, 7, 0)]);
@@ -188,13 +194,13 @@ on_each_engine! {
         install(db, "d", true).await;
         report(db, &[Subject::Repository(ids[1])]).await;
         assert_eq!(refused(db, ids).await, [false, true, false]);
-        assert_eq!(storage_limits::of_new_name(db, "acme/new").await.unwrap(), None);
+        assert!(may_create(db, "acme/new").await);
 
         report(db, &[Subject::Owner("acme".into())]).await;
         let now = next_tick(db).await;
         goals::record_failure(db, "fit", "d", now, Duration::ZERO, "timeout").await.unwrap();
         assert_eq!(refused(db, ids).await, [true, true, false]);
-        assert!(storage_limits::of_new_name(db, "acme/new").await.unwrap().is_some());
+        assert!(!may_create(db, "acme/new").await);
 
         let pause = Effect::Pause { goal: "fit".into() };
         exceptions::put(db, &pause, "ann", "test", None).await.unwrap();

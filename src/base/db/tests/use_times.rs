@@ -1,6 +1,7 @@
 //! Tests that reads are recorded about once an hour, and that no repository has a false age.
 
 use trued_model::id::RepositoryId;
+use trued_model::write_gate::Permit;
 
 use super::{execute, fileservers, next_tick, on_each_engine, postgres, repository};
 use crate::Database;
@@ -39,9 +40,9 @@ on_each_engine! {
     async fn undelete_counts_as_use(db) {
         let on = fileservers(db, 3).await;
         let id = repository(db, "a", 3, &on).await.id;
-        repositories::remove(db, id).await.unwrap();
+        repositories::remove(db, Permit::for_repair(id)).await.unwrap();
         let later = next_tick(db).await;
-        repositories::undelete(db, id, "a").await.unwrap();
+        repositories::undelete(db, id, &Permit::for_repair("a".to_owned())).await.unwrap();
         let undeleted = times(db, id).await;
         assert!(undeleted.created_at < later && undeleted.last_used_at >= later, "{undeleted:?}");
     }

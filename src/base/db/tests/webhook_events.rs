@@ -11,6 +11,7 @@ use trued_model::event::GoalFilter;
 use trued_model::goal::Severity;
 use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::wire::push::{RefCommand, RefName};
+use trued_model::write_gate::Permit;
 
 use super::{execute, fileservers, on_each_engine, query_i64, repository, test_checksum};
 use crate::Database;
@@ -41,7 +42,7 @@ async fn open(
         .collect();
     let base_version = repositories::by_id(db, id).await.unwrap().unwrap().version;
     let request = OpenPushRequest {
-        repository: id,
+        permit: Permit::for_repair(id),
         router: "r1",
         base_version,
         push: entries[0],
@@ -136,10 +137,10 @@ on_each_engine! {
         subscribe(db, "removals", &[RepositoryRemoved]).await;
         let id = repository(db, "r", 3, &on).await.id;
         commit(db, id, &on, &[("ann", 1)]).await;
-        repositories::remove(db, id).await.unwrap();
-        repositories::remove(db, id).await.unwrap_err();
+        repositories::remove(db, Permit::for_repair(id)).await.unwrap();
+        repositories::remove(db, Permit::for_repair(id)).await.unwrap_err();
         repositories::check_undelete(db, id, "s").await.unwrap();
-        repositories::undelete(db, id, "s").await.unwrap();
+        repositories::undelete(db, id, &Permit::for_repair("s".to_owned())).await.unwrap();
 
         assert_eq!(deliveries::due(db, "ci", Repository, 9).await.unwrap().len(), 1);
         let events = drain(db, "ci").await.into_iter();

@@ -4,6 +4,7 @@
 //! follow a symbolic ref, so the names in a request are the refs that it changes.
 
 use crate::error::{AdminError, check_role};
+use crate::gate;
 use crate::state::Admin;
 use trued_db::policy::branch_rules;
 use trued_db::topology::labels::{self, LabelOwner, Relabelled};
@@ -12,37 +13,28 @@ use trued_model::fleet::Repository;
 use trued_model::operator::{Operator, OperatorRole};
 use trued_model::push::HEAD;
 use trued_model::wire::push::RefCommand;
+use trued_model::write_gate::{Permit, Write};
 
-/// Checks an operation that affects all refs of a repository, or what a clone checks out.
-pub(crate) async fn check_repository(
-    admin: &Admin,
-    operator: &Operator,
-    repository: &Repository,
-) -> Result<(), AdminError> {
-    if binding_rules(admin, operator, repository).await?.is_empty() {
-        return Ok(());
-    }
-    require_admin(operator, format!("a branch rule protects refs of {}", repository.name))
-}
-
-/// Checks ref updates, including those that would hide or obstruct a protected ref.
-pub(crate) async fn check_updates(
+/// Asks the gate for ref updates. Hiding or obstructing a protected ref overrides a rule too.
+pub(crate) async fn permit_updates(
     admin: &Admin,
     operator: &Operator,
     repository: &Repository,
     commands: &[RefCommand],
-) -> Result<(), AdminError> {
+) -> Result<Permit, AdminError> {
     let rules = binding_rules(admin, operator, repository).await?;
-    if rules.is_empty() {
-        return Ok(());
-    }
     let restricted = commands.iter().find(|command| {
         command.name.0 == HEAD
             || rules.protects(&command.name)
             || rules.check(&operator.name, command) != RuleVerdict::Allowed
     });
-    let Some(RefCommand { name, .. }) = restricted else { return Ok(()) };
-    require_admin(operator, format!("a branch rule restricts {name} of {}", repository.name))
+    let Some(RefCommand { name, .. }) = restricted.filter(|_| !rules.is_empty()) else {
+        return gate::permit(admin, operator, Write::Update, repository.id).await;
+    };
+    let permit = gate::permit(admin, operator, Write::Override, repository.id).await;
+    permit.map_err(|error| {
+        error.hint(format!("a branch rule restricts {name} of {}", repository.name))
+    })
 }
 
 /// Checks that new labels take no repository out of a rule.
@@ -56,7 +48,7 @@ pub(crate) async fn check_labels(
             let applies = |labels| rule.applies_to(name, labels);
             if applies(before) && !applies(after) {
                 let why = format!("the branch rule {} would no longer protect {name}", rule.name);
-                return require_admin(operator, why);
+                return check_role(operator, OperatorRole::Admin).map_err(|error| error.hint(why));
             }
         }
     }
@@ -75,8 +67,4 @@ async fn binding_rules(
     let found = labels::of(&admin.db, LabelOwner::Repository, vec![repository.id.0]).await?;
     let labels = found.into_values().next().unwrap_or_default();
     Ok(branch_rules::current(&admin.db).await?.select(&repository.name, &labels))
-}
-
-fn require_admin(operator: &Operator, why: String) -> Result<(), AdminError> {
-    check_role(operator, OperatorRole::Admin).map_err(|problem| problem.hint(why))
 }

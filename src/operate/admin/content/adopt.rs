@@ -1,9 +1,9 @@
 //! Operation that makes one replica authoritative when automatic recovery cannot decide. It only
 //! records the request; a worker calls the agents.
 
-use crate::access::protected_refs;
 use crate::change::{Change, changed};
 use crate::error::AdminError;
+use crate::gate;
 use crate::lookup::{find_active_repository, find_fileserver};
 use crate::state::Admin;
 use crate::validate::reason;
@@ -15,6 +15,7 @@ use trued_model::audit::AuditAction;
 use trued_model::fleet::ReplicaState;
 use trued_model::goal::GoalEvent;
 use trued_model::operator::Operator;
+use trued_model::write_gate::Write;
 
 /// Makes one replica authoritative.
 pub async fn adopt(
@@ -26,7 +27,7 @@ pub async fn adopt(
     let reason = reason(&request.reason)?;
 
     let repository = find_active_repository(admin, &name).await?;
-    protected_refs::check_repository(admin, &operator, &repository).await?;
+    gate::permit(admin, &operator, Write::Override, repository.id).await?;
     let from = find_fileserver(admin, &request.from).await?;
     let replicas = repositories::replicas_of(&admin.db, &[repository.id]).await?;
     let is_readable = replicas.iter().any(|replica| {

@@ -1,17 +1,16 @@
 //! Operations that create and list forks, and what other operations say about them.
 
 use crate::change::{Change, changed, unchanged};
+use crate::content::BRANCH_PREFIX;
 use crate::content::repositories::summarize;
 use crate::content::strict_rules::{self, Proposed};
-use crate::content::{BRANCH_PREFIX, recovery, storage_limits};
 use crate::error::AdminError;
+use crate::gate;
 use crate::lookup::{find_active_repository, find_repository};
 use crate::pagination::truncate_page;
 use crate::state::Admin;
 use crate::storage::ForkOrder;
-use crate::validate::{
-    MAX_REASON_BYTES, check_minimum_factor, check_new_repository_name, check_replication_factor,
-};
+use crate::validate::{MAX_REASON_BYTES, check_minimum_factor, check_replication_factor};
 use std::collections::BTreeSet;
 use trued_api_types::{ChangeResponse, ForkRepositoryRequest, PageQuery, RepositoryList};
 use trued_db::policy::fleet_settings;
@@ -25,8 +24,9 @@ use trued_model::placement::NewRepository;
 use trued_model::refname::is_valid_ref;
 use trued_model::wire::content::{Answer, ContentQuery};
 use trued_model::wire::push::RefName;
+use trued_model::write_gate::Write;
+use trued_replication::creation::CreateError;
 use trued_replication::creation::fork::ForkError;
-use trued_replication::creation::{CreateError, RepositoryCreator};
 
 /// How many forks a notice counts, and how many of them it names.
 const MAX_COUNTED: usize = 1_000;
@@ -39,7 +39,8 @@ pub async fn create(
     source: String,
     request: ForkRepositoryRequest,
 ) -> Result<ChangeResponse, AdminError> {
-    recovery::check_writable(admin).await?;
+    // The fork asks too, but a dry run would not.
+    gate::permit_name(admin, &operator, Write::Create, &request.name, None).await?;
     check_request(admin, &request).await?;
     let source = find_active_repository(admin, &source).await?;
     let notice = strict_rule_notice(admin, &source, &request).await?;
@@ -56,7 +57,6 @@ pub async fn create(
         |branch| format!("its branch {branch}"),
     ) + &notice;
     let preview = async {
-        storage_limits::check_new_name(admin, &name).await?;
         if let Some(branch) = branch {
             let query = ContentQuery::Ref(RefName(format!("{BRANCH_PREFIX}{branch}").into_bytes()));
             if matches!(admin.storage.query(&source.name, query).await, Some(Answer::NotFound(_))) {
@@ -70,7 +70,7 @@ pub async fn create(
             source: source.id,
             name: name.clone(),
             branch: branch.map(str::to_owned),
-            actor: operator.name.clone(),
+            operator: operator.clone(),
             reason: reason.as_deref().map(|reason| truncate(reason, MAX_REASON_BYTES)),
             replication_factor,
             labels,
@@ -104,9 +104,6 @@ async fn strict_rule_notice(
 }
 
 async fn check_request(admin: &Admin, request: &ForkRepositoryRequest) -> Result<(), AdminError> {
-    check_new_repository_name(&request.name)?;
-    RepositoryCreator::validate_name(&request.name)
-        .map_err(|error| AdminError::bad_request(error.to_string()))?;
     request.labels.check().map_err(|error| AdminError::bad_request(error.to_string()))?;
     if let Some(factor) = request.replication_factor {
         check_replication_factor(factor)?;
@@ -139,9 +136,8 @@ pub(super) fn explain_failure(
         }
         ForkError::Exists => AdminError::refused(format!("repository {name:?} already exists")),
         ForkError::Create(CreateError::Database(error)) => error.into(),
-        ForkError::Create(_) | ForkError::Forbidden(_) => AdminError::refused(message),
-        ForkError::Unavailable(_) | ForkError::Overloaded(_) => AdminError::unavailable(message),
-        ForkError::Invalid(_) => AdminError::bad_request(message),
+        ForkError::Create(_) => AdminError::refused(message),
+        ForkError::Refused(refusal) => AdminError { message, ..refusal.into() },
     }
 }
 

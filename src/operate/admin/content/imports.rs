@@ -1,11 +1,12 @@
 //! Operation that creates a repository from a client's stream.
 
 use crate::change::Change;
+use crate::content::recovery;
 use crate::content::upload_body::UploadBody;
-use crate::content::{recovery, storage_limits};
 use crate::error::AdminError;
+use crate::gate;
 use crate::state::Admin;
-use crate::validate::{check_minimum_factor, check_new_repository_name, check_replication_factor};
+use crate::validate::{check_minimum_factor, check_replication_factor};
 use serde_json::json;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -19,10 +20,11 @@ use trued_model::checksum::RefTarget;
 use trued_model::fleet::ObjectFormat;
 use trued_model::id::FileserverId;
 use trued_model::labels::{LabelChange, Labels};
-use trued_model::operator::{Operator, OperatorRole};
+use trued_model::operator::Operator;
 use trued_model::placement::NewRepository;
 use trued_model::push::RefListing;
 use trued_model::record::{RecordedPrune, RepositoryRecord};
+use trued_model::write_gate::Write;
 use trued_replication::creation::import::{ImportError, Imported, Remedy, Shortfall};
 use trued_replication::creation::{Creation, PlacementError, Upload};
 use trued_runtime::body::ByteStream;
@@ -60,6 +62,9 @@ async fn create(
         Some(length) => Some(read_record(operator, body, length).await?),
         None => None,
     };
+    let is_restore = record.is_some() || query.ignore_storage_limit;
+    let write = if is_restore { Write::Restore } else { Write::Create };
+    let permit = gate::permit_name(admin, operator, write, name, None).await?;
     let repository = describe(admin, name, query, record.as_ref()).await?;
     let factor = repository.replication_factor;
     let fleet = fileservers::all(&admin.db).await?;
@@ -87,7 +92,7 @@ async fn create(
                 .hint("if it fails, run the same command again")
         })?;
         let explain = |error| explain_failure(name, error);
-        let import = creator.begin_import(&creation, &chosen).await.map_err(explain)?;
+        let import = creator.begin_import(&permit, &creation, &chosen).await.map_err(explain)?;
         // An import that fails or is interrupted can leave data on the fileservers.
         change.record(AuditAction::RepoBeginImport, name, json!({ "id": import.id })).await?;
 
@@ -122,13 +127,6 @@ async fn read_record(
     let text = body.read_refs(operator, length, REF_LIST_OVERHEAD).await?;
     let record: RepositoryRecord = serde_json::from_slice(&text)
         .map_err(|error| AdminError::bad_request(format!("invalid record: {error}")))?;
-    // The client chooses the record. It could send sealed credentials to an upstream of its own, or
-    // claim the LFS objects that are stored under a forgotten ID.
-    let is_privileged = record.mirror.is_some() || record.repository.0 != 0;
-    if is_privileged && !operator.has_role(OperatorRole::Admin) {
-        let message = "only an admin can restore a fleet, a mirror or a forgotten repository";
-        return Err(AdminError::needs_admin(message));
-    }
     // The versions and the removal belong to a history that this repository does not continue.
     // With its ID it keeps its earlier backup points, and so the time of its purge.
     let prune = record.prune.filter(|_| record.repository.0 != 0);
@@ -143,8 +141,6 @@ async fn describe(
     query: &ImportQuery,
     record: Option<&RepositoryRecord>,
 ) -> Result<NewRepository, AdminError> {
-    recovery::check_writable(admin).await?;
-    check_new_repository_name(name)?;
     let labels = query.labels.as_deref().map(parse_labels).transpose()?.unwrap_or_default();
     let replication_factor = match query.replication_factor {
         Some(requested) => requested,
@@ -161,9 +157,6 @@ async fn describe(
     }
     if repositories::by_name(&admin.db, name).await?.is_some() {
         return Err(explain_failure(name, ImportError::Exists));
-    }
-    if !query.ignore_storage_limit {
-        storage_limits::check_new_name(admin, name).await?;
     }
     Ok(NewRepository {
         name: name.to_owned(),

@@ -5,11 +5,11 @@
 
 use crate::change::{Change, changed};
 use crate::content::forks::explain_failure;
-use crate::content::recovery;
 use crate::error::AdminError;
+use crate::gate;
 use crate::pagination::truncate_page;
 use crate::state::Admin;
-use crate::validate::{check_new_repository_name, reason};
+use crate::validate::reason;
 use futures::future::join_all;
 use serde_json::json;
 use std::time::Duration;
@@ -30,7 +30,7 @@ use trued_model::id::RepositoryId;
 use trued_model::operator::Operator;
 use trued_model::wire::query::ContentsQuery;
 use trued_model::wire::{calls, scope};
-use trued_replication::creation::RepositoryCreator;
+use trued_model::write_gate::Write;
 use trued_replication::creation::fork::ForkAdoption;
 
 /// How long an agent may take to describe one replica.
@@ -63,7 +63,7 @@ pub async fn abandon(
     request: AbandonImportRequest,
 ) -> Result<ChangeResponse, AdminError> {
     let reason = reason(&request.reason)?;
-    recovery::check_writable(admin).await?;
+    gate::check_configurable(admin).await?;
     let creation = find(admin, id).await?;
     let replicas = format_count(read_disks(admin, &creation).await?.replicas.len(), "replica");
 
@@ -89,16 +89,14 @@ pub async fn adopt(
     request: AdoptForkRequest,
 ) -> Result<ChangeResponse, AdminError> {
     let reason = reason(&request.reason)?;
-    recovery::check_writable(admin).await?;
+    gate::check_configurable(admin).await?;
     let fork = find(admin, id).await?;
     let Some((source, source_version)) = fork.source else {
         return Err(AdminError::refused(format!("cannot adopt {fork}: it is not a fork"))
             .hint("repeat the import or the push to finish it"));
     };
     let name = request.name.as_deref().unwrap_or(&fork.plan.name);
-    check_new_repository_name(name)?;
-    RepositoryCreator::validate_name(name)
-        .map_err(|error| AdminError::bad_request(error.to_string()))?;
+    let permit = gate::permit_name(admin, &operator, Write::Restore, name, None).await?;
     let refuse = |cause: &str, remedy: &str| {
         AdminError::refused(format!("cannot adopt {fork}: {cause}"))
             .hint(format!("{remedy}, or run `trued repo abandon {id}`"))
@@ -123,7 +121,8 @@ pub async fn adopt(
         let detail = json!({ "id": id, "source_id": source, "replicas": replicas.len() });
         let event = change.event(AuditAction::RepoAdopt, name, detail);
         let plan = Import { name: name.to_owned(), ..fork.plan.clone() };
-        let adoption = ForkAdoption { plan, source, source_version, checksum, replicas, event };
+        let adoption =
+            ForkAdoption { plan, permit, source, source_version, checksum, replicas, event };
         let explain = |error| explain_failure(error, &format!("repository {source}"), name, None);
         match admin.storage.adopt_fork(adoption).await.map_err(explain)? {
             ForkOutcome::Created(_) => Ok(changed(format!("{fork} is now the repository {name}"))),

@@ -1,8 +1,9 @@
 //! Operations that add a Git LFS object to a repository, for imports and restores, and purge one.
 
 use crate::change::{Change, changed, unchanged};
-use crate::content::{forks, recovery, storage_limits};
+use crate::content::forks;
 use crate::error::AdminError;
+use crate::gate;
 use crate::lookup::{find_active_repository, find_repository};
 use crate::state::Admin;
 use crate::validate::reason;
@@ -19,6 +20,8 @@ use trued_model::humanize::format_count;
 use trued_model::id::RepositoryId;
 use trued_model::lfs::LfsState;
 use trued_model::operator::Operator;
+use trued_model::write_gate::Write;
+use trued_model::write_gate::{Actor, Permit};
 use trued_object_store::StoreError;
 use trued_object_store::lfs::{LfsObject, LfsOid, LfsStore};
 use trued_runtime::body::{ByteStream, drain};
@@ -52,15 +55,15 @@ pub async fn upload(
     let oid = parse_oid(&query.oid)?.to_string();
     let message = format!("LFS object {oid} was purged from {name} and is not stored again");
     let skipped = unchanged(message);
-    let Some(UploadTarget { store, repository, object, memory: _memory }) = admitted else {
+    let Some(UploadTarget { store, permit, object, memory: _memory }) = admitted else {
         drain(body).await;
         return Ok(skipped);
     };
 
-    let stored = store.upload(repository, &object, body).await;
+    let stored = store.upload(permit.id(), &object, body).await;
     stored.map_err(|error| store_failed(&name, &object.oid, &error))?;
     // A purge may have started during the upload. It then deletes the new copy too.
-    if !lfs::record_stored(&admin.db, repository, &oid, object.size).await? {
+    if !lfs::record_stored(&admin.db, permit, &oid, object.size).await? {
         return Ok(skipped);
     }
     let message = format!("LFS object {} stored in {name}", object.oid);
@@ -102,7 +105,7 @@ pub async fn missing(
 
 struct UploadTarget<'a> {
     store: &'a LfsStore,
-    repository: RepositoryId,
+    permit: Permit,
     object: LfsObject,
     memory: Reservation,
 }
@@ -113,7 +116,6 @@ async fn admit<'a>(
     name: &str,
     query: &LfsUploadQuery,
 ) -> Result<Option<UploadTarget<'a>>, AdminError> {
-    recovery::check_writable(admin).await?;
     let oid = parse_oid(&query.oid)?;
     let (store, repository) = find_store(admin, name).await?;
     let object = LfsObject { oid, size: query.size };
@@ -122,6 +124,7 @@ async fn admit<'a>(
     let memory =
         MemoryBudget::process().reserve_within(&Client::default(), needed, MEMORY_TIMEOUT).await?;
 
+    let mut write = Write::Configure;
     for id in [repository].into_iter().chain(query.restored_from.map(RepositoryId)) {
         let records = lfs::find(&admin.db, id, vec![oid.to_string()]).await?;
         // The store remembers a purge that a restored database has forgotten.
@@ -132,10 +135,11 @@ async fn admit<'a>(
         }
         // A restore, or a new copy of a recorded object, is a repair.
         if query.restored_from.is_none() && records.is_empty() {
-            storage_limits::check_repository(admin, repository).await?;
+            write = Write::Grow;
         }
     }
-    Ok(Some(UploadTarget { store, repository, object, memory }))
+    let permit = gate::permit(admin, Actor::Operator, write, repository).await?;
+    Ok(Some(UploadTarget { store, permit, object, memory }))
 }
 
 fn store_failed(name: &str, oid: &LfsOid, error: &StoreError) -> AdminError {
@@ -178,7 +182,7 @@ pub async fn purge(
     name: String,
     request: PurgeLfsRequest,
 ) -> Result<ChangeResponse, AdminError> {
-    recovery::check_writable(admin).await?;
+    gate::check_configurable(admin).await?;
     let reason = reason(&request.reason)?;
     if !(1..=MAX_PURGED_OBJECTS).contains(&request.oids.len()) {
         let message = format!("a purge takes 1 to {MAX_PURGED_OBJECTS} LFS object IDs");

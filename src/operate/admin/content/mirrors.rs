@@ -1,11 +1,12 @@
 //! Admin operations that manage pull mirrors. None returns or audits credentials.
 
 use crate::change::{Change, changed};
-use crate::content::{recovery, storage_limits};
+use crate::content::recovery;
 use crate::error::AdminError;
+use crate::gate;
 use crate::lookup::find_active_repository;
 use crate::state::Admin;
-use crate::validate::{check_repository_name, duration_within};
+use crate::validate::duration_within;
 use serde_json::json;
 use std::time::Duration;
 use trued_api_types::{
@@ -22,7 +23,9 @@ use trued_model::id::RepositoryId;
 use trued_model::mirror::{MirrorCredentials, MirrorSecret, RefPatterns, is_valid_pattern};
 use trued_model::operator::Operator;
 use trued_model::recovery_key::Sealed;
-use trued_model::storage_limit::GrowthRefusal;
+use trued_model::storage_limit;
+use trued_model::write_gate::Actor;
+use trued_model::write_gate::Write;
 use trued_runtime::recovery_key::Purpose;
 use trued_upstream::UpstreamUrl;
 
@@ -46,7 +49,7 @@ pub async fn show(admin: &Admin, name: String) -> Result<MirrorDetails, AdminErr
 }
 
 pub(crate) fn details(mirror: Mirror) -> MirrorDetails {
-    let refusal = mirror.growth_refusal.map(|reason| GrowthRefusal::new(&reason).to_string());
+    let refusal = mirror.growth_refusal.map(|reason| storage_limit::refusal(&reason).reason);
     MirrorDetails {
         name: mirror.name,
         url: mirror.url,
@@ -74,17 +77,15 @@ pub async fn add(
     operator: Operator,
     request: AddMirrorRequest,
 ) -> Result<AddMirrorResponse, AdminError> {
-    recovery::check_writable(admin).await?;
     let name = &request.name;
     let url = parse_url(&request.url)?;
-    check_repository_name(name)?;
     let refs = check_patterns(&request.refs, RefPatterns::default())?;
     let interval = check_interval(request.interval_ms.unwrap_or(DEFAULT_INTERVAL.into()))?;
     let credentials = seal_credentials(admin, &url, &request.credentials)?;
 
     let change = Change::new(&admin.db, &operator.name, request.reason.as_deref(), request.dry_run);
     let Some(repository) = repositories::by_name(&admin.db, name).await? else {
-        storage_limits::check_new_name(admin, name).await?;
+        gate::permit_name(admin, &operator, Write::Create, name, None).await?;
         let preview = async {
             let message = format!("{name} would be created as a mirror of {url}");
             Ok(AddMirrorResponse { message, changed: false, has_refs: None })
@@ -97,7 +98,7 @@ pub async fn add(
             .hint("use `trued mirror set`; to change the URL, first run `trued mirror remove`"));
     }
 
-    storage_limits::check_repository(admin, repository.id).await?;
+    gate::permit(admin, &operator, Write::Grow, repository.id).await?;
     let notice = recovery::notice(admin, &[repository.id]).await?;
     let has_refs = Some(!admin.storage.is_empty(repository.id).await?);
     let preview = async {
@@ -135,7 +136,7 @@ pub async fn set(
     name: String,
     request: SetMirrorRequest,
 ) -> Result<ChangeResponse, AdminError> {
-    recovery::check_writable(admin).await?;
+    gate::check_configurable(admin).await?;
     let mirror = find(admin, &name).await?;
     let name = &mirror.name;
     let url = parse_url(&mirror.url)?;
@@ -167,9 +168,8 @@ pub async fn set(
 
 /// Makes a pull due now. Not audited, because a forge may call it for every push.
 pub async fn sync(admin: &Admin, name: String) -> Result<ChangeResponse, AdminError> {
-    recovery::check_writable(admin).await?;
     let mirror = find(admin, &name).await?;
-    storage_limits::check_repository(admin, mirror.repository_id).await?;
+    gate::permit(admin, Actor::Operator, Write::Grow, mirror.repository_id).await?;
     mirrors::request_pull(&admin.db, mirror.repository_id).await?;
     admin.trigger.raise(GoalEvent::Requested);
     Ok(changed(format!("a pull of {} is due", mirror.name)))
@@ -182,7 +182,7 @@ pub async fn remove(
     name: String,
     request: RemoveMirrorRequest,
 ) -> Result<ChangeResponse, AdminError> {
-    recovery::check_writable(admin).await?;
+    gate::check_configurable(admin).await?;
     let Mirror { repository_id, name, url, .. } = find(admin, &name).await?;
     let change = Change::new(&admin.db, &operator.name, request.reason.as_deref(), request.dry_run);
     let preview = format!("{name} would stop mirroring {url} and accept pushes");

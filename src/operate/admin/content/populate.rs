@@ -1,9 +1,9 @@
 //! Operation that populates an empty repository through the same quorum vote as a push.
 
 use crate::change::{Change, changed};
-use crate::content::storage_limits;
 use crate::content::upload_body::UploadBody;
 use crate::error::AdminError;
+use crate::gate;
 use crate::lookup::find_active_repository;
 use crate::state::Admin;
 use futures::StreamExt as _;
@@ -12,6 +12,7 @@ use trued_api_types::{ChangeResponse, PopulateQuery};
 use trued_model::audit::AuditAction;
 use trued_model::operator::Operator;
 use trued_model::push::RefListing;
+use trued_model::write_gate::Write;
 use trued_runtime::body::ByteStream;
 
 /// Bytes of memory that are reserved per byte of the ref list, for its parsed copies.
@@ -47,7 +48,7 @@ async fn write(
             "{name} uses object format {expected}, but the upload uses {actual}"
         )));
     }
-    storage_limits::check_repository(admin, repository.id).await?;
+    let permit = gate::permit(admin, operator, Write::Grow, repository.id).await?;
     let text = body.read_refs(operator, query.refs, REF_LIST_OVERHEAD).await?;
     let listing = RefListing::parse(&text, query.object_format)
         .map_err(|error| AdminError::bad_request(format!("invalid ref list: {error}")))?;
@@ -55,7 +56,7 @@ async fn write(
 
     let count = listing.refs.len();
     let pack = body.take_pack().unwrap_or_else(|| futures::stream::empty().boxed());
-    let result = admin.storage.populate(repository.id, &operator.name, listing, pack).await;
+    let result = admin.storage.populate(permit, &operator.name, listing, pack).await;
 
     // Audit failures too: the update may have been committed despite the error.
     let error = result.as_ref().err().map(ToString::to_string);

@@ -1,8 +1,9 @@
 //! Operations that request a purge of unreachable objects and report its progress.
 
 use crate::change::{Change, changed, unchanged};
-use crate::content::{forks, recovery};
+use crate::content::forks;
 use crate::error::AdminError;
+use crate::gate;
 use crate::loaded_goals::goals_with_step;
 use crate::lookup::find_repository;
 use crate::state::Admin;
@@ -25,7 +26,7 @@ pub async fn request(
     name: String,
     request: PurgeUnreachableRequest,
 ) -> Result<ChangeResponse, AdminError> {
-    recovery::check_writable(admin).await?;
+    gate::check_configurable(admin).await?;
     let reason = reason(&request.reason)?;
     let repository = find_repository(admin, &name).await?;
     let id = repository.id;

@@ -14,37 +14,18 @@ use trued_db::topology::labels::{self, LabelOwner};
 use trued_goals::Goal;
 use trued_goals::session::GoalError;
 use trued_model::audit::AuditAction;
-use trued_model::fleet::{Fileserver, Intent, Repository};
+use trued_model::fleet::{Fileserver, Intent};
 use trued_model::humanize::format_list;
 use trued_model::id::RepositoryId;
 use trued_model::labels::Labels;
 use trued_model::operator::Operator;
 use trued_model::placement::NewRepository;
-use trued_model::record::UNRECORDED_REFUSAL;
-use trued_model::recovery_hold::{Location, READ_ONLY_MESSAGE, RecoveryHold};
+use trued_model::recovery_hold::{Location, RecoveryHold};
 
 /// Locations that a rule is evaluated for. With more, it is taken to restrict every repository.
 const MAX_LOCATIONS: usize = 32;
 /// Fileservers that a message names.
 const MAX_NAMED: usize = 10;
-
-/// Fails while the fleet's policy is unknown. The database may then be behind, and a change of a
-/// repository's record would supersede the newer one on its disks.
-pub(crate) async fn check_writable(admin: &Admin) -> Result<(), AdminError> {
-    if recovery_hold::awaits_policy(&admin.db).await? {
-        return Err(AdminError::refused(READ_ONLY_MESSAGE).hint("`trued status` says what to run"));
-    }
-    Ok(())
-}
-
-/// Fails if the database lacks the repository's record, whose recovery would revert a change.
-pub(super) fn check_recorded(repository: &Repository) -> Result<(), AdminError> {
-    if repository.record_version == 0 {
-        let hint = "if the record is lost, add --accept-unrecorded";
-        return Err(AdminError::refused(UNRECORDED_REFUSAL).hint(hint));
-    }
-    Ok(())
-}
 
 /// Returns a warning for a change of labels or settings. It is not refused, because an admin must
 /// be able to replace a lost record.

@@ -3,6 +3,7 @@
 use crate::access::protected_refs;
 use crate::change::{Change, changed};
 use crate::error::AdminError;
+use crate::gate;
 use crate::lookup::find_active_repository;
 use crate::state::Admin;
 use crate::storage::RefOutcome;
@@ -17,6 +18,7 @@ use trued_model::operator::Operator;
 use trued_model::refname;
 use trued_model::wire::content::{Answer, ContentQuery, Page};
 use trued_model::wire::push::{RefCommand, RefName};
+use trued_model::write_gate::Write;
 
 /// Maximum ref updates per request. A push allows more.
 const MAX_REF_UPDATES: usize = 1_000;
@@ -31,7 +33,7 @@ pub async fn set_head(
     request: SetHeadRequest,
 ) -> Result<ChangeResponse, AdminError> {
     let repository = find_active_repository(admin, &name).await?;
-    protected_refs::check_repository(admin, &operator, &repository).await?;
+    let permit = gate::permit(admin, &operator, Write::Override, repository.id).await?;
     let branch = match request.branch.trim() {
         "" => return Err(AdminError::bad_request("the branch name must not be empty")),
         full if full.starts_with("refs/heads/") => full.to_owned(),
@@ -47,7 +49,7 @@ pub async fn set_head(
     let notice = unborn_notice(admin, &repository.name, &branch).await;
     let preview = format!("HEAD of {} would point at {branch}{notice}", repository.name);
     let write = async {
-        let result = admin.storage.set_head(repository.id, &operator.name, &branch).await;
+        let result = admin.storage.set_head(permit, &operator.name, &branch).await;
         // Audit failures too: the update may have been committed despite the error.
         let error = result.as_ref().err().map(ToString::to_string);
         let detail = json!({ "id": repository.id, "branch": branch, "error": error });
@@ -86,9 +88,8 @@ pub async fn change(
 
     let commands: Vec<RefCommand> =
         request.changes.iter().map(to_command).collect::<Result<_, AdminError>>()?;
-    protected_refs::check_updates(admin, &operator, &repository, &commands).await?;
-    let result =
-        admin.storage.update_refs(repository.id, &operator.name, commands, request.atomic).await;
+    let permit = protected_refs::permit_updates(admin, &operator, &repository, &commands).await?;
+    let result = admin.storage.update_refs(permit, &operator.name, commands, request.atomic).await;
     let result = result.map(|outcomes| outcomes.into_iter().map(to_result).collect::<Vec<_>>());
 
     // Audit failures too: the update may have been committed despite the error.

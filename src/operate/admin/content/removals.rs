@@ -1,13 +1,13 @@
 //! Operations that remove, undelete and rename repositories.
 
-use crate::access::protected_refs;
 use crate::change::{Change, changed, unchanged};
+use crate::content::forks;
 use crate::content::strict_rules::{self, Proposed};
-use crate::content::{forks, recovery, storage_limits};
 use crate::error::{AdminError, check_role};
+use crate::gate;
 use crate::lookup::{find_repository, removed_repository};
 use crate::state::Admin;
-use crate::validate::{check_new_repository_name, check_repository_name, reason};
+use crate::validate::reason;
 use serde_json::json;
 use trued_api_types::{
     ChangeResponse, RemoveRepositoryRequest, RenameRepositoryRequest, UndeleteRepositoryRequest,
@@ -21,6 +21,7 @@ use trued_model::humanize::format_count;
 use trued_model::id::RepositoryId;
 use trued_model::operator::{Operator, OperatorRole};
 use trued_model::published::owner_of;
+use trued_model::write_gate::Write;
 
 /// Removes a repository. It can be undeleted until it is purged.
 pub async fn remove(
@@ -29,18 +30,10 @@ pub async fn remove(
     name: String,
     request: RemoveRepositoryRequest,
 ) -> Result<ChangeResponse, AdminError> {
-    recovery::check_writable(admin).await?;
     let reason = reason(&request.reason)?;
     let repository = find_repository(admin, &name).await?;
-    recovery::check_recorded(&repository)?;
-    if repository.removed_at.is_some() {
-        return Err(AdminError::refused(format!(
-            "repository {} is already removed",
-            repository.id
-        )));
-    }
-    protected_refs::check_repository(admin, &operator, &repository).await?;
-    let removal = RequestedRemoval::prepare(&admin.db, repository.id, &repository.name).await?;
+    let permit = gate::permit(admin, &operator, Write::Remove, repository.id).await?;
+    let removal = RequestedRemoval::prepare(&admin.db, permit, &repository.name).await?;
     let replica_count = removal.replica_count;
     let forks = forks::notice(admin, repository.id).await?;
 
@@ -76,19 +69,14 @@ pub async fn undelete(
     name: String,
     request: UndeleteRepositoryRequest,
 ) -> Result<ChangeResponse, AdminError> {
-    recovery::check_writable(admin).await?;
     // Like a rename, a new name changes who can read the repository.
     if request.name.is_some() {
         check_role(&operator, OperatorRole::Admin)?;
     }
     let repository = find_removed(admin, &name).await?;
-    recovery::check_recorded(&repository)?;
     let new_name = request.name.as_deref().unwrap_or(&repository.name);
-    if new_name == repository.name {
-        check_repository_name(new_name)?;
-    } else {
-        check_new_repository_name(new_name)?;
-    }
+    let write = if new_name == repository.name { Write::Undelete } else { Write::Restore };
+    let permit = gate::permit_name(admin, &operator, write, new_name, Some(repository.id)).await?;
 
     let change = Change::new(&admin.db, &operator.name, request.reason.as_deref(), request.dry_run);
     let renamed = Assumption::Name { id: repository.id, name: new_name };
@@ -108,7 +96,7 @@ pub async fn undelete(
     let write = async {
         let detail = json!({ "id": repository.id, "was": repository.name });
         let db = change.audited(AuditAction::RepoUndelete, new_name, detail);
-        repositories::undelete(&db, repository.id, new_name).await.map_err(with_hint)?;
+        repositories::undelete(&db, repository.id, &permit).await.map_err(with_hint)?;
         admin.storage.deliver_records(repository.id..=repository.id).await;
         let message = format!(
             "repository {} is restored as {new_name}; its replicas will be verified{notice}",
@@ -150,17 +138,15 @@ pub async fn rename(
     name: String,
     request: RenameRepositoryRequest,
 ) -> Result<ChangeResponse, AdminError> {
-    recovery::check_writable(admin).await?;
-    check_new_repository_name(&request.name)?;
     let repository = find_repository(admin, &name).await?;
-    recovery::check_recorded(&repository)?;
     if repository.name == request.name {
         let message = format!("repository {} already has that name", repository.id);
         return Ok(unchanged(message));
     }
-    if owner_of(&request.name) != owner_of(&repository.name) {
-        storage_limits::check_new_name(admin, &request.name).await?;
-    }
+    let is_transfer = owner_of(&request.name) != owner_of(&repository.name);
+    let write = if is_transfer { Write::Transfer } else { Write::Rename };
+    let permit =
+        gate::permit_name(admin, &operator, write, &request.name, Some(repository.id)).await?;
 
     let change = Change::new(&admin.db, &operator.name, request.reason.as_deref(), request.dry_run);
     let renamed = Assumption::Name { id: repository.id, name: &request.name };
@@ -172,7 +158,7 @@ pub async fn rename(
     let write = async {
         let detail = json!({ "id": repository.id, "was": repository.name, "is": request.name });
         let db = change.audited(AuditAction::RepoRename, &request.name, detail);
-        repositories::rename(&db, repository.id, &request.name).await?;
+        repositories::rename(&db, repository.id, &permit).await?;
         Ok(changed(format!("{} renamed to {}{notice}", repository.name, request.name)))
     };
     change.preview_or_apply(preview, write).await

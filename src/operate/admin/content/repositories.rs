@@ -3,6 +3,7 @@
 use super::recovery;
 use crate::change::{Change, changed, unchanged};
 use crate::error::AdminError;
+use crate::gate;
 use crate::loaded_goals::goals_with_step;
 use crate::lookup::{fileservers_by_id, find_repository, removed_repository};
 use crate::pagination::truncate_page;
@@ -29,7 +30,10 @@ use trued_model::goal::GoalEvent;
 use trued_model::humanize::format_count;
 use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::operator::Operator;
+use trued_model::refusal::Refusal;
+use trued_model::refusal::RefusalKind;
 use trued_model::step::Step;
+use trued_model::write_gate::{self, Actor, Write};
 
 /// Number of candidates that one page of under-replicated repositories examines.
 const CANDIDATES_PER_PAGE: u16 = 1_000;
@@ -233,8 +237,9 @@ async fn replica_details(
 
 /// Describes what blocks pushes, other than an ordinary push in progress.
 fn push_block_reason(blockers: &PushBlockers) -> Option<String> {
-    if let Some(refusal) = blockers.recovery_refusal {
-        return Some(refusal.to_owned());
+    let decision = write_gate::decide(Write::Update, Actor::Server, (), &blockers.conditions);
+    if let Err(Refusal { kind: RefusalKind::Held, reason, .. }) = decision {
+        return Some(reason);
     }
     if let Some(lock) = &blockers.lock {
         let cause = if lock.reason.is_empty() { "repair in progress" } else { &lock.reason };
@@ -271,7 +276,7 @@ pub async fn set_replication_factor(
     name: String,
     request: SetReplicationFactorRequest,
 ) -> Result<ChangeResponse, AdminError> {
-    recovery::check_writable(admin).await?;
+    gate::check_configurable(admin).await?;
     check_replication_factor(request.replication_factor)?;
     let minimum = fleet_settings::min_replication_factor(&admin.db).await?;
     check_minimum_factor(request.replication_factor, minimum)?;

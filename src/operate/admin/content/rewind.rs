@@ -2,8 +2,8 @@
 //! that are lost and records the request; a worker reads the store and calls the agents.
 
 use crate::change::{Change, changed};
-use crate::content::recovery::check_writable;
 use crate::error::AdminError;
+use crate::gate;
 use crate::loaded_goals::goals_with_step;
 use crate::lookup::find_active_repository;
 use crate::state::Admin;
@@ -37,7 +37,7 @@ pub async fn request(
     let point: PointId = request.point.parse().map_err(AdminError::bad_request)?;
     let repository = find_active_repository(admin, &name).await?;
     let Repository { id, version, ref name, .. } = repository;
-    check_writable(admin).await?;
+    gate::check_configurable(admin).await?;
 
     let refusal = |why: &str| AdminError::refused(format!("cannot restore {name} in place: {why}"));
     let goals = goals_with_step(admin, Step::Restore);

@@ -5,6 +5,7 @@ use crate::change::{Change, changed, unchanged};
 use crate::content::recovery;
 use crate::content::strict_rules::{self, Proposed};
 use crate::error::AdminError;
+use crate::gate;
 use crate::loaded_goals::fresh_definitions;
 use crate::lookup::{find_active_repository, find_fileserver_in};
 use crate::state::Admin;
@@ -46,7 +47,7 @@ pub async fn change_repositories(
     operator: Operator,
     request: LabelRequest,
 ) -> Result<ChangeResponse, AdminError> {
-    recovery::check_writable(admin).await?;
+    gate::check_configurable(admin).await?;
     change(admin, operator, LabelOwner::Repository, request).await
 }
 

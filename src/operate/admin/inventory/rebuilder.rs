@@ -20,6 +20,7 @@ use trued_model::audit::AuditAction;
 use trued_model::fleet::Repository;
 use trued_model::id::RepositoryId;
 use trued_model::record::RepositoryRecord;
+use trued_model::write_gate::Permit;
 use trued_runtime::recovery_key::Unauthentic;
 
 /// The command for a repository that only needs another attempt.
@@ -165,7 +166,11 @@ impl<'a> Rebuilder<'a> {
         self.report.removed += 1;
         self.displaced.retain(|(displaced, _)| *displaced != id);
         if !self.report.dry_run {
-            repositories::remove(&self.audited(AuditAction::RepoRemove, id, name), id).await?;
+            repositories::remove(
+                &self.audited(AuditAction::RepoRemove, id, name),
+                Permit::for_repair(id),
+            )
+            .await?;
         }
         Ok(())
     }
@@ -412,9 +417,14 @@ impl<'a> Rebuilder<'a> {
             Ok(())
         } else if change == NameChange::Undelete {
             let db = self.audited(AuditAction::RepoUndelete, id, name);
-            repositories::undelete(&db, id, name).await.map(drop)
+            repositories::undelete(&db, id, &Permit::for_repair(name.to_owned())).await.map(drop)
         } else {
-            repositories::rename(&self.audited(AuditAction::RepoRename, id, name), id, name).await
+            repositories::rename(
+                &self.audited(AuditAction::RepoRename, id, name),
+                id,
+                &Permit::for_repair(name.to_owned()),
+            )
+            .await
         };
         match result {
             Err(DatabaseError::Rejected(cause)) => Ok(Some(cause)),

@@ -1,8 +1,8 @@
 //! Operation that reverses a goal's destructive repairs. A rollback restores files, not data.
 
 use crate::change::Change;
-use crate::content::recovery;
 use crate::error::AdminError;
+use crate::gate;
 use crate::loaded_goals::fresh_definitions;
 use crate::pagination::truncate_page;
 use crate::state::Admin;
@@ -12,12 +12,14 @@ use trued_api_types::{UndoGoalRequest, UndoGoalResponse};
 use trued_db::DatabaseError;
 use trued_db::reconcile::budgets::{self, DestructiveAction};
 use trued_db::storage::repositories;
+use trued_db::write_gate;
 use trued_goals::overrides::effective_digest;
 use trued_model::audit::AuditAction;
 use trued_model::humanize::format_count;
 use trued_model::id::{FindingId, RepositoryId};
 use trued_model::operator::Operator;
 use trued_model::step::Step;
+use trued_model::write_gate::{Actor, Write};
 use trued_revisions::Definitions;
 
 /// Actions per request. Each reversal is a transaction, and may call agents.
@@ -141,7 +143,7 @@ pub async fn undo(
     goal: String,
     request: UndoGoalRequest,
 ) -> Result<UndoGoalResponse, AdminError> {
-    recovery::check_writable(admin).await?;
+    gate::check_configurable(admin).await?;
     let UndoGoalRequest { since, before, reason, dry_run } = request;
     let definitions = fresh_definitions(admin).await?;
     let actions = budgets::actions(&admin.db, &goal, before.map(FindingId), PAGE_SIZE + 1).await?;
@@ -247,12 +249,17 @@ impl GoalUndo<'_> {
                 return Err(DatabaseError::Rejected("a newer repository gets its name".to_owned()));
             }
             ReversalKind::Undelete => {
+                let db = &self.admin.db;
+                let permit =
+                    write_gate::permit_name(db, Write::Undelete, Actor::Operator, name, Some(id));
+                let permit =
+                    permit.await?.map_err(|refusal| DatabaseError::Rejected(refusal.reason))?;
                 if dry_run {
                     repositories::check_undelete(&self.admin.db, id, name).await?;
                 } else {
                     let detail = json!({ "id": id, "was": name, "undoes": self.goal });
                     let db = self.change.audited(AuditAction::RepoUndelete, name, detail);
-                    repositories::undelete(&db, id, name).await?;
+                    repositories::undelete(&db, id, &permit).await?;
                     self.admin.storage.deliver_records(id..=id).await;
                 }
                 self.undeleted.insert(name.clone());

@@ -12,6 +12,7 @@ use trued_db::storage::repositories;
 use trued_db::testing::query;
 use trued_model::id::RepositoryId;
 use trued_model::operator::{Operator, OperatorRole};
+use trued_model::write_gate::Permit;
 
 const LOWERING_GOAL: &str = "\
 -- summary: Two replicas suffice.
@@ -159,7 +160,7 @@ async fn undo_undeletes_under_the_last_name_and_counts_what_it_cannot() {
     let mut fixture = fixture().await;
     let id = seed(&mut fixture).await;
     let db = &fixture.api.admin.db;
-    repositories::remove(db, id).await.unwrap();
+    repositories::remove(db, Permit::for_repair(id)).await.unwrap();
     let charge = r"
         INSERT INTO destructive_actions
                (finding_id, goal, digest, revision, subject, repository_id, step, removed_at,
@@ -196,7 +197,7 @@ async fn undo_undeletes_under_the_last_name_and_counts_what_it_cannot() {
 async fn undelete_accepts_the_placeholder_name() {
     let mut fixture = fixture().await;
     let id = seed(&mut fixture).await;
-    repositories::remove(&fixture.api.admin.db, id).await.unwrap();
+    repositories::remove(&fixture.api.admin.db, Permit::for_repair(id)).await.unwrap();
     let path = format!("/api/v1/repositories/@{id}/undelete");
     let (status, response) = fixture.send("POST", &path, Some(json!({}))).await;
     assert_eq!(status, StatusCode::OK, "{response}");
@@ -208,7 +209,7 @@ async fn undo_covers_every_revision_of_a_removed_goal_and_names_what_remains() {
         let id = seed(&mut fixture).await;
         let db = &fixture.api.admin.db;
         repositories::set_replication_factor(db, id, 2).await.unwrap();
-        repositories::remove(db, id).await.unwrap();
+        repositories::remove(db, Permit::for_repair(id)).await.unwrap();
         // Under successive revisions, the goal deleted 500 replicas, lowered the factor from 4 to 3
         // to 2, and removed the repository.
         let charges = r"

@@ -15,9 +15,11 @@ use trued_model::grant::Role;
 use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::placement::Placement;
 use trued_model::push::{RefListing, RefUpdateError, UndoError, UndoOrder, UndoPlan};
+use trued_model::refusal::Refusal;
 use trued_model::simulation::{Scenario, SimulationError, SimulationReport};
 use trued_model::wire::content::{Answer, Commit, ContentQuery, Identity, Paged, RefEntry};
 use trued_model::wire::push::{RefCommand, RefName};
+use trued_model::write_gate::Permit;
 use trued_replication::creation::RepositoryCreator;
 use trued_replication::creation::fork::{ForkAdoption, ForkError};
 use trued_revisions::{ActiveDefinitions, Definitions};
@@ -125,7 +127,7 @@ impl Storage for AcceptingStorage {
 
     fn update_refs<'a>(
         &'a self,
-        _: RepositoryId,
+        _: Permit,
         _: &'a str,
         commands: Vec<RefCommand>,
         _: bool,
@@ -140,7 +142,7 @@ impl Storage for AcceptingStorage {
 
     fn set_head<'a>(
         &'a self,
-        _: RepositoryId,
+        _: Permit,
         _: &'a str,
         _: &'a str,
     ) -> BoxFuture<'a, Result<(), RefUpdateError>> {
@@ -149,7 +151,7 @@ impl Storage for AcceptingStorage {
 
     fn populate<'a>(
         &'a self,
-        _: RepositoryId,
+        _: Permit,
         _: &'a str,
         _: RefListing,
         _: ByteStream,
@@ -158,17 +160,17 @@ impl Storage for AcceptingStorage {
     }
 
     fn fork(&self, _: ForkOrder) -> BoxFuture<'_, Result<Repository, ForkError>> {
-        Box::pin(async { Err(ForkError::Unavailable("there are no agents".to_owned())) })
+        Box::pin(async { Err(ForkError::Refused(Refusal::unavailable("there are no agents"))) })
     }
 
     fn adopt_fork<'a>(
         &'a self,
         _: ForkAdoption<'a>,
     ) -> BoxFuture<'a, Result<ForkOutcome, ForkError>> {
-        Box::pin(async { Err(ForkError::Unavailable("there are no agents".to_owned())) })
+        Box::pin(async { Err(ForkError::Refused(Refusal::unavailable("there are no agents"))) })
     }
 
-    fn undo(&self, _: RepositoryId, _: UndoOrder) -> BoxFuture<'_, Result<UndoPlan, UndoError>> {
+    fn undo(&self, _: Permit, _: UndoOrder) -> BoxFuture<'_, Result<UndoPlan, UndoError>> {
         Box::pin(async { Ok(UndoPlan::default()) })
     }
 

@@ -17,6 +17,7 @@ use trued_model::id::FileserverId;
 use trued_model::mirror::RefPatterns;
 use trued_model::request_counts::{RequestCounts, RequestKind};
 use trued_model::wire::push::{RefCommand, RefName};
+use trued_model::write_gate::Permit;
 use trued_testkit::mtls::component;
 
 /// Returns a page's HTML.
@@ -137,7 +138,7 @@ async fn repository_page_shows_push_log_mirror_and_backups() {
             new: Some(RefTarget::Object("ab".repeat(20))),
         };
         let request = OpenPushRequest {
-            repository: id,
+            permit: Permit::for_repair(id),
             router: "rt-1",
             base_version: repository.version,
             push: PushEntry { pusher: "alice", commands: &[command] },

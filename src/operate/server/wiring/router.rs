@@ -149,6 +149,7 @@ impl RouterInputs<'_> {
             router: self.credentials.component.name.clone(),
             settings: PushSettings {
                 hidden_refs: config.router.hide_refs.clone(),
+                checks_lfs_pointers: self.lfs.is_some(),
                 ..config.push.clone()
             },
             pre_receive_hook: pre_receive_hook(config, shutdown)?,

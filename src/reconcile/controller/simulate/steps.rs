@@ -17,6 +17,7 @@ use trued_model::base::SharedBase;
 use trued_model::fleet::{Fileserver, Health, Replica, ReplicaState, Repository};
 use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::step::Step;
+use trued_model::write_gate::Permit;
 
 use super::ledger::{Effect, Kind};
 
@@ -72,7 +73,7 @@ async fn perform(db: &Database, batch: &Batch, attempt: &Attempt) -> trued_db::R
         Step::Purge => on_replica()?.purge().await,
         Step::SetReplication => set_factor(db, attempt).await,
         Step::RemoveRepository => {
-            repositories::remove(db, id).await?;
+            repositories::remove(db, Permit::for_repair(id)).await?;
             Ok(Effect::new(Kind::RepositoryRemoved))
         }
         Step::Verify

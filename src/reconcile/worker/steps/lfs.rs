@@ -14,6 +14,7 @@ use trued_db::Database;
 use trued_db::storage::lfs::{self, LfsRecord};
 use trued_model::id::RepositoryId;
 use trued_model::lfs::LfsState;
+use trued_model::write_gate::Permit;
 use trued_object_store::StoreError;
 use trued_object_store::lfs::{
     LfsCondition, LfsDirectory, LfsListing, LfsObject, LfsOid, LfsStore,
@@ -199,7 +200,8 @@ pub(super) async fn record_condition(
     let state = match condition {
         // The recorded size came from a listing of a damaged copy.
         LfsCondition::Intact(object) if object.size != record.size => {
-            lfs::record_stored(&worker.database, id, &record.oid, object.size).await?;
+            lfs::record_stored(&worker.database, Permit::for_repair(id), &record.oid, object.size)
+                .await?;
             return Ok(LfsState::Intact);
         }
         LfsCondition::Intact(_) => LfsState::Intact,

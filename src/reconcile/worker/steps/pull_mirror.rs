@@ -14,6 +14,7 @@ use std::time::Duration;
 use trued_db::serving::pushes;
 use trued_db::storage::mirrors::{self, Mirror};
 use trued_db::storage::{lfs, repositories};
+use trued_db::write_gate;
 use trued_model::ByteSize;
 use trued_model::backoff::Backoff;
 use trued_model::checksum::RefTarget;
@@ -24,8 +25,8 @@ use trued_model::mirror::{
     MirrorCredentials, MirrorSecret, is_skipped, matches_pattern, plan_pull,
 };
 use trued_model::push::RefUpdateError;
-use trued_model::storage_limit::GrowthRefusal;
 use trued_model::wire::push::RefCommand;
+use trued_model::write_gate::{Actor, Permit, Write};
 use trued_object_store::StoreError;
 use trued_object_store::lfs::{LfsObject, LfsStore};
 use trued_replication::push;
@@ -54,10 +55,8 @@ pub(super) async fn run(step: StepContext<'_>) -> StepResult {
     let Some(mirror) = mirrors::by_id(&worker.database, id).await? else {
         return Err(StepOutcome::Stale("the repository is not a mirror".into()));
     };
-    if let Some(reason) = &mirror.growth_refusal {
-        return Err(StepOutcome::Stale(GrowthRefusal::new(reason).to_string()));
-    }
-    let pull = Pull { worker, mirror: &mirror, control };
+    let permit = write_gate::permit(&worker.database, Write::Grow, Actor::Server, id).await??;
+    let pull = Pull { worker, mirror: &mirror, permit, control };
     match Box::pin(pull.run()).await {
         Ok(outcome) => {
             mirrors::record_pull(&worker.database, &mirror).await?;
@@ -104,12 +103,13 @@ enum LfsScan {
 struct Pull<'a> {
     worker: &'a Worker,
     mirror: &'a Mirror,
+    permit: Permit,
     control: &'a CallControl,
 }
 
 impl Pull<'_> {
     async fn run(&self) -> anyhow::Result<StepOutcome> {
-        let Self { worker, mirror, control } = *self;
+        let Self { worker, mirror, control, .. } = *self;
         let db = &worker.database;
         let id = mirror.repository_id;
         let name = format!("{}-{id}", worker.agents.fleet());
@@ -198,8 +198,13 @@ impl Pull<'_> {
         let is_same = latest.is_some_and(|latest| latest.created_at == self.mirror.created_at);
         ensure!(is_same, "the mirror was removed during the pull");
         let content = pack.map(|pack| pack.content);
-        let update =
-            push::update_refs_with_pack(&self.worker.coordinator, id, ACTOR, commands, content);
+        let update = push::update_refs_with_pack(
+            &self.worker.coordinator,
+            self.permit,
+            ACTOR,
+            commands,
+            content,
+        );
         self.without_deadline("committing", update).await.context("cannot update the refs")?;
         Ok(size)
     }
@@ -317,7 +322,7 @@ impl Pull<'_> {
                     Err(StoreError::Mismatch(_)) => return Ok(()),
                     result => result?,
                 }
-                lfs::record_stored(db, id, &object.oid.to_string(), object.size).await?;
+                lfs::record_stored(db, self.permit, &object.oid.to_string(), object.size).await?;
                 stored.fetch_add(1, Ordering::Relaxed);
                 anyhow::Ok(())
             })

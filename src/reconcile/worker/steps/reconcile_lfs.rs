@@ -8,6 +8,7 @@ use crate::outcome::StepOutcome;
 use trued_db::storage::lfs;
 use trued_model::humanize::format_count;
 use trued_model::lfs::LfsState;
+use trued_model::write_gate::Permit;
 
 pub(super) async fn run(step: StepContext<'_>) -> StepResult {
     let StepContext { worker, control, .. } = step;
@@ -38,7 +39,8 @@ pub(super) async fn run(step: StepContext<'_>) -> StepResult {
         let backup_copy = backup.as_ref().filter(|(_, listing)| listing.sizes.contains_key(&oid));
         match lfs.repair(oid, live_copy, backup_copy.map(|(directory, _)| directory)).await {
             Ok(Some(object)) => {
-                lfs::record_stored(lfs.db(), lfs.id, &record.oid, object.size).await?;
+                lfs::record_stored(lfs.db(), Permit::for_repair(lfs.id), &record.oid, object.size)
+                    .await?;
                 repaired += 1;
             }
             Ok(None) => {

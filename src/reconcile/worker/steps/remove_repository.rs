@@ -5,7 +5,9 @@ use super::{StepContext, StepResult};
 use crate::outcome::StepOutcome;
 use trued_db::access::audit::AuditEvent;
 use trued_db::storage::repositories;
+use trued_db::write_gate;
 use trued_model::audit::AuditAction;
+use trued_model::write_gate::{Actor, Write};
 
 pub(super) async fn run(step: StepContext<'_>) -> StepResult {
     let StepContext { worker, attempt, .. } = step;
@@ -15,6 +17,7 @@ pub(super) async fn run(step: StepContext<'_>) -> StepResult {
     let Some(repository) = repository.filter(|found| found.removed_at.is_none()) else {
         return Err(StepOutcome::repository_gone());
     };
+    let permit = write_gate::permit(db, Write::Remove, Actor::Server, id).await??;
     let replica_count = repositories::replicas_of(db, &[id]).await?.len();
 
     // The attempt's own recheck ran before this version was read, so it may have missed a push.
@@ -36,7 +39,7 @@ pub(super) async fn run(step: StepContext<'_>) -> StepResult {
         reason: Some(&format!("finding {}", attempt.finding_id)),
         detail: serde_json::json!({ "id": id, "replicas": replica_count }),
     });
-    repositories::remove_if_unchanged(&audited, &repository, attempt).await?;
+    repositories::remove_if_unchanged(&audited, permit, &repository, attempt).await?;
     let name = &repository.name;
     Ok(StepOutcome::succeeded(format!("removed {name}; `trued repo undelete {id}` restores it")))
 }

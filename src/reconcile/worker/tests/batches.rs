@@ -18,6 +18,7 @@ use trued_model::finding::Subject;
 use trued_model::fleet::{Replica, ReplicaState};
 use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::step::Step;
+use trued_model::write_gate::Permit;
 use trued_revisions::Definitions;
 use trued_testkit::agent::add_repository;
 use trued_testkit::{on_each_engine, secs};
@@ -149,7 +150,7 @@ on_each_engine! {
         fleet.freeze("fs-4 replicate", true);
         let stop = fleet.spawn_worker(patient_settings());
         fleet.wait_for_open_calls(MEMBERS - 1).await;
-        repositories::remove(fleet.db(), removed).await.unwrap();
+        repositories::remove(fleet.db(), Permit::for_repair(removed)).await.unwrap();
         push(&fleet, busy).await;
         fleet.thaw();
         fleet.wait_until_idle().await;

@@ -10,6 +10,7 @@ use trued_model::ByteSize;
 use trued_model::finding::Subject;
 use trued_model::lfs::LfsState;
 use trued_model::step::Step;
+use trued_model::write_gate::Permit;
 use trued_object_store::lfs::LfsStore;
 use trued_object_store::{Digest, Store, StoreUrl};
 use trued_runtime::http::TrustedRoots;
@@ -57,7 +58,9 @@ impl Fixture {
         fs::write(self.backup.join(oid(content)), content).unwrap();
         let size = ByteSize::from_usize(content.len());
         let id = self.fleet.repository.id;
-        lfs::record_stored(self.fleet.db(), id, &oid(content), size).await.unwrap();
+        lfs::record_stored(self.fleet.db(), Permit::for_repair(id), &oid(content), size)
+            .await
+            .unwrap();
     }
 
     /// Runs a step and returns its outcome.

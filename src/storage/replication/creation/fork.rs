@@ -27,6 +27,7 @@ use trued_db::storage::repositories::forking::{
 };
 use trued_db::topology::fileservers;
 use trued_db::topology::labels::{self, LabelOwner};
+use trued_db::write_gate;
 use trued_model::audit::AuditAction;
 use trued_model::checksum::Checksum;
 use trued_model::client::Client;
@@ -36,6 +37,9 @@ use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::labels::{LabelChange, Labels};
 use trued_model::placement::NewRepository;
 use trued_model::push::RefListing;
+use trued_model::refusal::Refusal;
+use trued_model::refusal::RefusalKind;
+use trued_model::write_gate::{Actor, Permit, Write};
 use trued_object_store::lfs::{LfsListing, LfsStore};
 use trued_runtime::memory::MemoryError;
 use trued_runtime::shutdown::failpoint;
@@ -45,13 +49,13 @@ use self::replicas::ForkWriter;
 use super::on_push::place_first;
 use super::quota::Account;
 use super::{CreateError, Creation, RepositoryCreator};
+use crate::push::PushCoordinator;
 use crate::push::forking::{ForkSource, find_refusal, read_source, run_hook};
-use crate::push::{AccessError, PushCoordinator};
 
 /// Repeats the authorization of a fork.
 pub trait ForkAccessCheck: std::fmt::Debug + Send + Sync {
     /// Checks that the client may still read the source and create the new name.
-    fn verify(&self) -> BoxFuture<'_, Result<(), AccessError>>;
+    fn verify(&self) -> BoxFuture<'_, Result<(), Refusal>>;
 }
 
 /// What to fork, and for whom. The caller has authorized the request.
@@ -63,6 +67,7 @@ pub struct ForkOptions<'a> {
     pub branch: Option<&'a [u8]>,
     pub hidden_refs: &'a HiddenRefs,
     pub user: &'a str,
+    pub actor: Actor,
     /// For the audit log.
     pub reason: Option<&'a str>,
     /// Whether it counts towards [`RepositoryCreator::quota`] even if it succeeds.
@@ -90,17 +95,8 @@ pub enum ForkError {
     Exists,
     #[error(transparent)]
     Create(#[from] CreateError),
-    /// A retry may succeed.
-    #[error("{0}")]
-    Unavailable(String),
-    /// The fork needs more memory or time than it can have now.
-    #[error("{0}")]
-    Overloaded(String),
-    /// The client may not create these refs, or has lost its access.
-    #[error("{0}")]
-    Forbidden(String),
-    #[error("{0}")]
-    Invalid(String),
+    #[error(transparent)]
+    Refused(#[from] Refusal),
 }
 
 impl From<DatabaseError> for ForkError {
@@ -111,16 +107,7 @@ impl From<DatabaseError> for ForkError {
 
 impl From<MemoryError> for ForkError {
     fn from(error: MemoryError) -> Self {
-        Self::Overloaded(error.to_string())
-    }
-}
-
-impl From<AccessError> for ForkError {
-    fn from(error: AccessError) -> Self {
-        match error {
-            AccessError::Revoked => Self::Forbidden(error.to_string()),
-            AccessError::Unavailable => Self::Unavailable(error.to_string()),
-        }
+        Refusal::overloaded(error.to_string()).into()
     }
 }
 
@@ -137,6 +124,7 @@ struct PendingFork<'a> {
     branch: String,
     refs: RefListing,
     /// What every replica must have.
+    permit: Permit<String>,
     checksum: Checksum,
     siblings: Siblings,
     /// Whether it was placed without regard to where its objects are.
@@ -159,9 +147,9 @@ impl RepositoryCreator {
         coordinator: &PushCoordinator,
         options: &ForkOptions<'_>,
     ) -> Result<Repository, ForkError> {
-        Self::validate_name(options.name)?;
-        self.check_may_create(options.name).await?;
         let db = &self.database;
+        let ForkOptions { actor, name, .. } = *options;
+        let permit = write_gate::permit_name(db, Write::Create, actor, name, None).await??;
         let client = Client::new(options.user, Client::default().address);
         let selection = refs::selection(options.branch, options.hidden_refs)?;
         let source = read_source(coordinator, options.source, &client, &selection).await?;
@@ -218,12 +206,13 @@ impl RepositoryCreator {
             details,
             branch,
             refs,
+            permit,
             checksum,
             siblings,
             is_spread,
         };
         let work = self.while_renewing(id, Box::pin(fork.complete(&mut creation, chosen)));
-        let timed_out = |_| Err(ForkError::Overloaded("the fork timed out".to_owned()));
+        let timed_out = |_| Err(Refusal::held("the fork timed out").into());
         let created = match timeout(forking::TIMEOUT, work).await.unwrap_or_else(timed_out) {
             Ok(created) => created,
             Err(error) => return fork.abandon(error).await,
@@ -257,7 +246,9 @@ impl RepositoryCreator {
             .labels
             .check()
             .and_then(|()| change.apply(&inherited.unwrap_or_default()))
-            .map_err(|error| ForkError::Invalid(format!("cannot label the fork: {error}")))?;
+            .map_err(|error| {
+                ForkError::Refused(Refusal::invalid(format!("cannot label the fork: {error}")))
+            })?;
         Ok(NewRepository {
             name: options.name.to_owned(),
             object_format: source.repository.object_format,
@@ -287,9 +278,10 @@ impl PendingFork<'_> {
         // An outage must not use up the limit of a platform that retries.
         let is_refused = matches!(
             result,
-            Err(ForkError::Forbidden(_)
-                | ForkError::Invalid(_)
-                | ForkError::Exists
+            Err(ForkError::Refused(Refusal {
+                kind: RefusalKind::Forbidden | RefusalKind::Invalid,
+                ..
+            }) | ForkError::Exists
                 | ForkError::SourceNotFound)
         );
         if is_refused && !self.options.is_charged {
@@ -350,7 +342,7 @@ impl PendingFork<'_> {
         };
         let written = WrittenFork {
             id: self.id,
-            name: options.name,
+            permit: &self.permit,
             source: options.source,
             source_version: self.source.version,
             branch: &self.branch,
@@ -364,7 +356,7 @@ impl PendingFork<'_> {
             ForkOutcome::SourceRemoved => Err(ForkError::SourceNotFound),
             ForkOutcome::SourceChanged => {
                 let reason = "objects of the source were purged or lost during the fork: try again";
-                Err(ForkError::Unavailable(reason.to_owned()))
+                Err(ForkError::Refused(Refusal::unavailable(reason.to_owned())))
             }
         }
     }
@@ -380,7 +372,7 @@ impl PendingFork<'_> {
         let rules = rules.select(options.name, labels);
         let refusal = find_refusal(&self.refs, &rules, options.user).await;
         if let Some(reason) = refusal {
-            return Err(ForkError::Forbidden(reason));
+            return Err(ForkError::Refused(Refusal::forbidden(reason)));
         }
         // The hook is told only the name and the ID.
         let name = options.name.to_owned();

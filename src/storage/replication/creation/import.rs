@@ -13,6 +13,7 @@ use trued_db::storage::repositories::{self, Import};
 use trued_model::fleet::{ObjectFormat, Repository};
 use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::wire::RpcErrorCode;
+use trued_model::write_gate::Permit;
 use trued_runtime::shutdown::failpoint;
 
 use super::replicas::{Agreement, NewReplicas};
@@ -80,12 +81,15 @@ impl RepositoryCreator {
     /// Records an import on the `chosen` fileservers, or returns the unfinished one of the name.
     pub async fn begin_import(
         &self,
+        permit: &Permit<String>,
         creation: &Creation<'_>,
         chosen: &[FileserverId],
     ) -> Result<Import, ImportError> {
         let repository = &creation.repository;
         let former_id = creation.record.map(|record| record.repository);
-        match repositories::begin_import(&self.database, repository, chosen, former_id).await {
+        match repositories::begin_import(&self.database, permit, repository, chosen, former_id)
+            .await
+        {
             Ok(import) if import.object_format == repository.object_format => Ok(import),
             Ok(other) => Err(ImportError::OtherFormat(other.object_format)),
             Err(error) => Err(self.unless_exists(&repository.name, error.into()).await),

@@ -4,22 +4,21 @@
 use super::import::ImportError;
 use super::quota::Account;
 use super::{Creation, NoQuorum, PlacementError, RepositoryCreator, Upload};
-use crate::push::Refusal;
 use std::collections::BTreeSet;
 use tokio::time::Instant;
 use trued_db::DatabaseError;
 use trued_db::access::audit::AuditEvent;
-use trued_db::policy::{fleet_settings, storage_limits};
-use trued_db::reconcile::recovery_hold;
+use trued_db::policy::fleet_settings;
 use trued_db::topology::fileservers;
+use trued_db::write_gate;
 use trued_model::ByteSize;
 use trued_model::audit::AuditAction;
-use trued_model::fleet::{DiskState, ObjectFormat, RESERVED_NAME_PREFIX, is_repository_name};
+use trued_model::fleet::{DiskState, ObjectFormat};
 use trued_model::id::FileserverId;
 use trued_model::labels::Labels;
 use trued_model::placement::NewRepository;
-use trued_model::recovery_hold::RecoveryHold;
-use trued_model::storage_limit::GrowthRefusal;
+use trued_model::refusal::Refusal;
+use trued_model::write_gate::{Actor, Write};
 
 /// An empty repository that a client of a router asks for.
 #[derive(Debug, Clone, Copy)]
@@ -36,25 +35,14 @@ pub struct CreateRequest<'a> {
 /// Why a repository could not be created.
 #[derive(Debug, thiserror::Error)]
 pub enum CreateError {
-    #[error("invalid repository name {0:?}")]
-    InvalidName(String),
-    /// The name ends in `.git` and would capture the clones and pushes of the name without that
-    /// suffix.
-    #[error("cannot create repository {0:?}: it would shadow the name without .git")]
-    GitSuffix(String),
-    #[error(
-        "cannot create repository {0:?}: names under {RESERVED_NAME_PREFIX} are reserved for the \
-         content API"
-    )]
-    Reserved(String),
+    #[error(transparent)]
+    Refused(#[from] Refusal),
     /// The user has reached the hourly limit.
     #[error(
         "creation limit reached (router.auto_create_per_hour = {0}): try again later, or use \
          `trued repo create`"
     )]
     QuotaExceeded(usize),
-    #[error(transparent)]
-    StorageLimit(GrowthRefusal),
     /// Too few fileservers have space for a replica.
     #[error("the repository cannot be created: a fileserver's disk is full; tell an operator")]
     DiskFull,
@@ -68,8 +56,6 @@ pub enum CreateError {
     PlacementRule(PlacementError),
     #[error("{0} is being imported: try again when the import has finished")]
     ImportInProgress(String),
-    #[error("the repository cannot be created while the fleet is being recovered: try again later")]
-    Recovering,
     #[error("cannot create the repository: the database is down")]
     Database(#[from] DatabaseError),
 }
@@ -96,14 +82,11 @@ impl From<PlacementError> for CreateError {
 impl From<CreateError> for Refusal {
     fn from(error: CreateError) -> Self {
         match error {
-            CreateError::InvalidName(_)
-            | CreateError::GitSuffix(_)
-            | CreateError::Reserved(_)
-            | CreateError::StorageLimit(_)
-            | CreateError::QuotaExceeded(_) => Self::forbidden(error.to_string()),
-            CreateError::PlacementRule(_)
-            | CreateError::ImportInProgress(_)
-            | CreateError::Recovering => Self::held(error.to_string()),
+            CreateError::Refused(refusal) => refusal,
+            CreateError::QuotaExceeded(_) => Self::forbidden(error.to_string()),
+            CreateError::PlacementRule(_) | CreateError::ImportInProgress(_) => {
+                Self::held(error.to_string())
+            }
             CreateError::DiskFull
             | CreateError::TooFewReplicas { .. }
             | CreateError::Database(_) => Self::unavailable(error.to_string()),
@@ -112,33 +95,6 @@ impl From<CreateError> for Refusal {
 }
 
 impl RepositoryCreator {
-    /// Validates a name for auto-creation.
-    pub fn validate_name(name: &str) -> Result<(), CreateError> {
-        if name.strip_suffix(".git").is_some() {
-            return Err(CreateError::GitSuffix(name.to_owned()));
-        }
-        if name.starts_with(RESERVED_NAME_PREFIX) {
-            return Err(CreateError::Reserved(name.to_owned()));
-        }
-        if is_repository_name(name) {
-            Ok(())
-        } else {
-            Err(CreateError::InvalidName(name.to_owned()))
-        }
-    }
-
-    /// Fails if a recovery or a storage limit keeps Git users from creating `name`.
-    pub(super) async fn check_may_create(&self, name: &str) -> Result<(), CreateError> {
-        match recovery_hold::current(&self.database).await? {
-            Some(RecoveryHold::Policy | RecoveryHold::Restore) => {
-                return Err(CreateError::Recovering);
-            }
-            Some(RecoveryHold::Review) | None => {}
-        }
-        let refusal = storage_limits::of_new_name(&self.database, name).await?;
-        refusal.map_or(Ok(()), |refusal| Err(CreateError::StorageLimit(refusal)))
-    }
-
     /// Creates the repository of a first push. Also succeeds if it was created concurrently.
     pub async fn create(&self, name: &str, user: &str) -> Result<(), CreateError> {
         let request = CreateRequest {
@@ -155,9 +111,9 @@ impl RepositoryCreator {
     /// exists. Of concurrent calls for one name, at most one returns `true`.
     pub async fn create_new(&self, request: CreateRequest<'_>) -> Result<bool, CreateError> {
         let CreateRequest { name, user, object_format, .. } = request;
-        Self::validate_name(name)?;
-        self.check_may_create(name).await?;
         let db = &self.database;
+        let permit =
+            write_gate::permit_name(db, Write::Create, Actor::Client, name, None).await??;
         let repository = NewRepository {
             name: name.to_owned(),
             object_format,
@@ -177,7 +133,7 @@ impl RepositoryCreator {
         if request.is_charged {
             self.quota.charge(Account::Creations(user), Some(name), Instant::now())?;
         }
-        let import = match self.begin_import(&creation, &chosen).await {
+        let import = match self.begin_import(&permit, &creation, &chosen).await {
             Ok(import) => import,
             Err(error) => return unless_exists(name, error),
         };

@@ -5,6 +5,7 @@
 
 use futures::future::BoxFuture;
 use trued_model::id::RepositoryId;
+use trued_model::refusal::Refusal;
 
 /// Repeats the authorization of a request.
 pub trait AccessCheck: std::fmt::Debug + Send + Sync {
@@ -13,19 +14,18 @@ pub trait AccessCheck: std::fmt::Debug + Send + Sync {
         &'a self,
         repository: RepositoryId,
         name: &'a str,
-    ) -> BoxFuture<'a, Result<(), AccessError>>;
+    ) -> BoxFuture<'a, Result<(), Refusal>>;
 
     /// Returns the glob patterns of the refs that the client may write, or `None` for all refs.
     fn ref_limit(&self) -> Option<&[String]>;
 }
 
-/// Why a request that was authorized cannot continue. The message is shown to the client.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum AccessError {
-    /// The credentials were revoked, have expired, or no longer cover the repository.
-    #[error("access denied: the permission was revoked or expired during the request")]
-    Revoked,
-    /// The database or the authorizer did not respond.
-    #[error("the authorization service is unavailable")]
-    Unavailable,
+/// The credentials were revoked, have expired, or no longer cover the repository.
+pub fn access_revoked() -> Refusal {
+    Refusal::forbidden("access denied: the permission was revoked or expired during the request")
+}
+
+/// The database or the authorizer did not respond.
+pub fn authorizer_unavailable() -> Refusal {
+    Refusal::unavailable("the authorization service is unavailable")
 }

@@ -4,9 +4,8 @@
 //! because repositories do not share objects.
 
 use super::deadline::QueueDeadline;
-use super::outcome::{OUTCOME_OVERLOADED, OUTCOME_UNAVAILABLE, Refusal, RefusalKind};
 use super::snapshot::PushSnapshot;
-use super::{DATABASE_DOWN_MESSAGE, PushCoordinator, PushError, waiting};
+use super::{DATABASE_DOWN_MESSAGE, PushCoordinator, waiting};
 use crate::request_tally::Circumstances;
 use bytes::{Bytes, BytesMut};
 use std::collections::BTreeMap;
@@ -21,6 +20,7 @@ use trued_model::fleet::ObjectFormat;
 use trued_model::hidden_refs::HiddenRefs;
 use trued_model::id::RepositoryId;
 use trued_model::push::RefListing;
+use trued_model::refusal::Refusal;
 use trued_model::wire::push::{RefName, RefSelection};
 
 /// How long replicas may disagree with the database while no push is open, as happens just after
@@ -43,14 +43,12 @@ pub async fn advertise(
     repository: RepositoryId,
     client: &Client,
     version: u8,
-) -> Result<Bytes, PushError> {
+) -> Result<Bytes, Refusal> {
     let result = build_advertisement(coordinator, repository, client, version).await;
-    let (outcome, cause) = match &result {
-        Err(PushError::Unavailable(cause)) => (OUTCOME_UNAVAILABLE, cause),
-        Err(PushError::Overloaded(cause)) => (OUTCOME_OVERLOADED, cause),
-        _ => return result,
-    };
-    coordinator.metrics.rejected_early(outcome, Circumstances::new(repository, cause));
+    if let Err(refusal) = &result {
+        let circumstances = Circumstances::new(repository, &refusal.reason);
+        coordinator.metrics.rejected_early(refusal.outcome(), circumstances);
+    }
     result
 }
 
@@ -59,9 +57,9 @@ async fn build_advertisement(
     repository: RepositoryId,
     client: &Client,
     version: u8,
-) -> Result<Bytes, PushError> {
+) -> Result<Bytes, Refusal> {
     if let Some(reason) = coordinator.database_unavailable() {
-        return Err(PushError::Unavailable(reason.to_owned()));
+        return Err(Refusal::unavailable(reason.to_owned()));
     }
 
     let selection = RefSelection::visible(coordinator.settings.hidden_refs.clone());
@@ -71,24 +69,24 @@ async fn build_advertisement(
     loop {
         let snapshot = match PushSnapshot::read(coordinator, repository).await {
             Ok(Some(snapshot)) => snapshot,
-            Ok(None) => return Err(PushError::NotFound),
+            Ok(None) => return Err(Refusal::removed()),
             Err(error) => {
                 tracing::warn!(error = &error as &dyn std::error::Error, "cannot route push");
-                return Err(PushError::Unavailable(DATABASE_DOWN_MESSAGE.to_owned()));
+                return Err(Refusal::unavailable(DATABASE_DOWN_MESSAGE.to_owned()));
             }
         };
 
         if snapshot.blockers.is_database_behind {
-            return Err(PushError::Unavailable(DATABASE_BEHIND_MESSAGE.to_owned()));
+            return Err(Refusal::unavailable(DATABASE_BEHIND_MESSAGE.to_owned()));
         }
         // Fail now, because the push would be rejected after the upload.
         if let Some(reason) = snapshot.quorum_error() {
             coordinator.metrics.quorum_missed();
-            return Err(PushError::Unavailable(reason));
+            return Err(Refusal::unavailable(reason));
         }
 
         let listed = snapshot.charged_refs(coordinator, client, &selection, Some(&account)).await;
-        let listed = listed.map_err(|error| PushError::Overloaded(error.to_string()))?;
+        let listed = listed.map_err(|error| Refusal::overloaded(error.to_string()))?;
         if let Some(advertised) = listed {
             // Git reports "Everything up-to-date" from this alone, which acknowledges the refs.
             // A snapshot without leases rules out outdated routes only for its own version.
@@ -111,15 +109,11 @@ async fn build_advertisement(
             deadline.extend(previous.recovery_time);
             mismatch_since = Instant::now();
             if deadline.has_passed().await {
-                let Refusal { kind, reason, .. } = previous.awaited.timed_out(deadline.waited());
-                return Err(match kind {
-                    RefusalKind::Overloaded => PushError::Overloaded(reason),
-                    _ => PushError::Unavailable(reason),
-                });
+                return Err(previous.awaited.timed_out(deadline.waited()));
             }
         } else if mismatch_since.elapsed() >= MISMATCH_GRACE {
             let reason = "no reachable replica of this repository has the authoritative refs";
-            return Err(PushError::Unavailable(reason.to_owned()));
+            return Err(Refusal::unavailable(reason.to_owned()));
         }
         tokio::time::sleep(coordinator.rng.jitter(POLL_INTERVAL)).await;
     }

@@ -6,11 +6,9 @@
 //! returned to that push's own task. If the vote fails, each member is tried again alone, so that a
 //! push that the replicas reject cannot fail the others.
 
-use super::access::AccessError;
 use super::commands::ReceivePackRequest;
 use super::commit::{CommitOutcome, PushTransaction};
 use super::limits::Growth;
-use super::outcome::{Refusal, RefusalKind};
 use super::policy::{Policy, Rejections};
 use super::queue::{PushQueue, QueuedPush, SymrefTargets, Waiter};
 use super::snapshot::{AuthoritativeRefs, PushSnapshot};
@@ -32,7 +30,10 @@ use trued_model::push::{
     CommandDecision, CommandRules, PushBatch, PushDecisions, checksum_after, decide,
     first_branch_head,
 };
+use trued_model::refusal::Refusal;
+use trued_model::refusal::RefusalKind;
 use trued_model::wire::push::{RefCommand, RefName, RefSelection};
+use trued_model::write_gate::{Actor, Permit, Write};
 use trued_model::{ByteSize, Millis};
 
 /// Interval between checks whether another router's push has ended.
@@ -83,7 +84,7 @@ impl QueueStep {
     }
 
     fn removed() -> Self {
-        Self::refused(Refusal::new(RefusalKind::Removed, "the repository was removed"))
+        Self::refused(Refusal::removed())
     }
 
     fn locked(lock: &WriteLock) -> Self {
@@ -122,6 +123,7 @@ struct BatchInputs {
 struct Member {
     waiter: Waiter,
     validated: ValidatedPush,
+    permit: Permit,
 }
 
 /// Runs one batch. Every push taken from the queue gets a reply or is put back. Returns whether
@@ -153,14 +155,14 @@ pub(super) async fn run(coordinator: &Arc<PushCoordinator>, queue: &PushQueue) -
     let mut deferred = Vec::new();
     let mut members: Vec<Member> = Vec::new();
     for waiter in retain_authorized(waiters, &snapshot.repository).await {
-        let validated = match validate(coordinator, &snapshot, &rules, &current, &waiter.push).await
-        {
-            Ok(validated) => validated,
-            Err(step) => {
-                waiter.reply(step);
-                continue;
-            }
-        };
+        let (validated, permit) =
+            match validate(coordinator, &snapshot, &rules, &current, &waiter.push).await {
+                Ok(validated) => validated,
+                Err(step) => {
+                    waiter.reply(step);
+                    continue;
+                }
+            };
         let staged = &waiter.push.staged;
         // A batch has one vote, so its members must be staged on the same replicas.
         let same_replicas =
@@ -174,7 +176,7 @@ pub(super) async fn run(coordinator: &Arc<PushCoordinator>, queue: &PushQueue) -
             && batch.try_add(&commands_read(&waiter.push), &validated.commands, &current.listing)
         {
             added += growth.added;
-            members.push(Member { waiter, validated });
+            members.push(Member { waiter, validated, permit });
         } else {
             deferred.push(waiter);
         }
@@ -313,12 +315,12 @@ async fn retain_authorized(waiters: Vec<Waiter>, repository: &Repository) -> Vec
         let Some(check) = &waiter.push.access_check else { return Some(waiter) };
         let step = match check.verify(repository.id, &repository.name).await {
             Ok(()) => return Some(waiter),
-            Err(AccessError::Unavailable) => {
+            Err(Refusal { kind: RefusalKind::Unavailable, .. }) => {
                 QueueStep::WaitFor(Awaited::Other("the authorization service".to_owned()))
             }
-            Err(error @ AccessError::Revoked) => {
+            Err(refusal) => {
                 tracing::warn!(client = %waiter.push.staged.client(), "push access revoked");
-                QueueStep::refused(error.into())
+                QueueStep::refused(refusal)
             }
         };
         waiter.reply(step);
@@ -334,11 +336,11 @@ async fn validate(
     branch_rules: &RepositoryRules,
     current: &AuthoritativeRefs,
     push: &QueuedPush,
-) -> Result<ValidatedPush, QueueStep> {
+) -> Result<(ValidatedPush, Permit), QueueStep> {
     let request = &push.request;
     let listing = &current.listing;
     if push.disconnected.is_cancelled() {
-        return Err(QueueStep::refused(Refusal::client_gone()));
+        return Err(QueueStep::refused(Refusal::interrupted()));
     }
     if snapshot.writable.iter().any(|replica| !push.staged.targets.contains(&replica.id)) {
         return Err(QueueStep::NewReplicas(Arc::clone(snapshot)));
@@ -368,22 +370,23 @@ async fn validate(
     if validated.commands.is_empty() {
         return Err(QueueStep::Done(QueueOutcome::NoChange(validated.results)));
     }
-    if !request.by_server {
-        // Another router has committed since the snapshot, whose size is therefore out of date.
-        if coordinator.settings.max_repository_size > ByteSize::ZERO
-            && current.version != snapshot.repository.version
-        {
-            return Err(QueueStep::behind_other_pushes());
-        }
-        let growth = Growth::new(snapshot, &push.staged, &validated.commands);
-        if let Err(refusal) = growth.check(&coordinator.settings, ByteSize::ZERO) {
+    // Another router has committed since the snapshot, whose size is therefore out of date.
+    if !request.by_server
+        && coordinator.settings.max_repository_size > ByteSize::ZERO
+        && current.version != snapshot.repository.version
+    {
+        return Err(QueueStep::behind_other_pushes());
+    }
+    let permit = match admit(coordinator, snapshot, push, &validated.commands) {
+        Ok(permit) => permit,
+        Err(refusal) => {
             // Any accepted command would install the whole pack.
             for (_, result) in &mut validated.results {
                 result.get_or_insert_with(|| refusal.clone());
             }
             return Err(QueueStep::Done(QueueOutcome::NoChange(validated.results)));
         }
-    }
+    };
     // HEAD is part of the checksum, so it moves in the same vote and commit as the branch.
     if !request.by_server
         && let Some(head) = first_branch_head(listing, &validated.commands)
@@ -393,7 +396,23 @@ async fn validate(
     {
         validated.commands.push(head);
     }
-    Ok(validated)
+    Ok((validated, permit))
+}
+
+/// Asks the write gate again, because a client decides how long its upload takes.
+fn admit(
+    coordinator: &PushCoordinator,
+    snapshot: &PushSnapshot,
+    push: &QueuedPush,
+    commands: &[RefCommand],
+) -> Result<Permit, Refusal> {
+    if push.request.by_server {
+        return snapshot.permit(Write::Update, Actor::Server);
+    }
+    let grows = push.staged.has_objects || commands.iter().any(RefCommand::is_creation);
+    let permit = snapshot.permit(if grows { Write::Grow } else { Write::Update }, Actor::Client)?;
+    Growth::new(snapshot, &push.staged, commands).check(&coordinator.settings, ByteSize::ZERO)?;
+    Ok(permit)
 }
 
 /// Opens the batch, runs it to completion and replies to its members.
@@ -404,7 +423,7 @@ async fn open_and_commit(
     batch: &PushBatch,
     members: Vec<Member>,
 ) {
-    let result = match open(coordinator, queue.id, current, batch, &members).await {
+    let result = match open(coordinator, current, batch, &members).await {
         Ok(open) => {
             coordinator.metrics.batch_opened(members.len());
             let _committing = queue.begin_commit().await;
@@ -419,7 +438,7 @@ async fn open_and_commit(
     };
 
     let is_shared = members.len() > 1;
-    for Member { waiter, validated } in members {
+    for Member { waiter, validated, .. } in members {
         let step = match &result {
             Err(step) => step.clone(),
             Ok(CommitOutcome::VoteFailed(_)) if is_shared => QueueStep::RetryAlone,
@@ -439,7 +458,6 @@ async fn open_and_commit(
 /// Tries once to open the batch in the database.
 async fn open(
     coordinator: &PushCoordinator,
-    id: RepositoryId,
     current: &AuthoritativeRefs,
     batch: &PushBatch,
     members: &[Member],
@@ -450,7 +468,7 @@ async fn open(
         })?;
     let entries: Vec<_> = members
         .iter()
-        .map(|Member { waiter, validated }| PushEntry {
+        .map(|Member { waiter, validated, .. }| PushEntry {
             pusher: &waiter.push.staged.client().user,
             commands: &validated.commands,
         })
@@ -462,7 +480,7 @@ async fn open(
     let participants = members.iter().flat_map(|member| &member.waiter.push.staged.ready);
     let min_epoch = participants.map(|participant| participant.highest_epoch).max().unwrap_or(0);
     let request = OpenPushRequest {
-        repository: id,
+        permit: first.permit,
         router: &coordinator.router,
         base_version: current.version,
         push: *push,

@@ -3,7 +3,6 @@
 
 use super::PushCoordinator;
 use super::commands::{Capabilities, ReceivePackRequest};
-use super::policy::pre_receive::HookResult;
 use super::policy::{Policy, Rejections};
 use super::snapshot::PushSnapshot;
 use crate::creation::fork::ForkError;
@@ -17,7 +16,9 @@ use trued_model::fleet::Repository;
 use trued_model::hidden_refs::HiddenRefs;
 use trued_model::id::RepositoryId;
 use trued_model::push::{INITIAL_HEAD, RefListing};
+use trued_model::refusal::Refusal;
 use trued_model::wire::push::{RefCommand, RefName, RefSelection};
+use trued_model::write_gate::{Actor, Write};
 use trued_runtime::memory::Reservation;
 
 /// Replicas disagree with the database for a moment during every push.
@@ -49,13 +50,12 @@ pub(crate) async fn read_source(
     for _ in 0..MAX_TRIES {
         let snapshot = PushSnapshot::read(coordinator, id).await?;
         let snapshot = snapshot.ok_or(ForkError::SourceNotFound)?;
-        if let Some(refusal) = snapshot.blockers.recovery_refusal {
-            return Err(ForkError::Unavailable(refusal.to_owned()));
-        }
+        // A fork inherits from the record of its source, which must be as current as for a write.
+        snapshot.permit(Write::Update, Actor::Server)?;
         if snapshot.blockers.is_database_behind {
             let reason = "the source is ahead of the database: it cannot be forked until an \
                           operator rolls the database forward (DATABASE_BEHIND)";
-            return Err(ForkError::Unavailable(reason.to_owned()));
+            return Err(ForkError::Refused(Refusal::unavailable(reason.to_owned())));
         }
         let listed = snapshot.charged_refs(coordinator, client, selection, Some(&account)).await?;
         if let Some(listed) = listed {
@@ -68,7 +68,7 @@ pub(crate) async fn read_source(
         tokio::time::sleep(coordinator.rng.jitter(RETRY_INTERVAL)).await;
     }
     let reason = "no reachable replica of the source has its current refs: try again";
-    Err(ForkError::Unavailable(reason.to_owned()))
+    Err(ForkError::Refused(Refusal::unavailable(reason.to_owned())))
 }
 
 /// Returns why the user could not push `refs` to an empty repository with these rules, if so.
@@ -111,14 +111,10 @@ pub(crate) async fn run_hook(
     let _memory = coordinator.memory.reserve(client, needed)?;
 
     let request = equivalent_push(refs);
-    match Box::pin(hook.check(fork, &client.user, &request, None)).await {
-        HookResult::Accepted(refused) => match refused.first_key_value() {
-            Some((name, reason)) => Err(ForkError::Forbidden(describe_refusal(name, reason))),
-            None => Ok(()),
-        },
-        HookResult::Rejected(reason) => Err(ForkError::Forbidden(reason)),
-        HookResult::Unavailable(reason) => Err(ForkError::Unavailable(reason)),
-    }
+    let refused = Box::pin(hook.check(fork, &client.user, &request, None)).await?;
+    refused.first_key_value().map_or(Ok(()), |(name, refusal)| {
+        Err(Refusal::forbidden(describe_refusal(name, &refusal.reason)).into())
+    })
 }
 
 /// Returns the atomic push that creates `refs`.

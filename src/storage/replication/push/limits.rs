@@ -2,16 +2,15 @@
 //!
 //! A repository's size is checked when a push joins a batch. Batches are serialized across routers,
 //! so every push is compared with all that precede it, however their uploads overlapped.
-//! A storage limit is checked then too, and also before the upload, which spares the replicas.
+//! The write gate is asked then too, and also before the upload, which spares the replicas.
 
 use super::PushSettings;
-use super::outcome::Refusal;
 use super::policy::Rejections;
 use super::snapshot::PushSnapshot;
 use super::upload::StagedReplicas;
 use trued_model::ByteSize;
 use trued_model::refname::{LooseCost, MAX_REF_NAME_BYTES};
-use trued_model::storage_limit::GrowthRefusal;
+use trued_model::refusal::Refusal;
 use trued_model::wire::push::{LIMIT_EXCEEDED, RefCommand, repository_full_message};
 
 /// Inodes for each of `max_ref_updates`, enough for names like `refs/changes/34/1234/1`.
@@ -37,33 +36,30 @@ pub(super) fn check_inodes(
 
 /// Rejects the commands that create a ref, or that may need the objects of the pack.
 pub(super) fn reject_growth(
-    refusal: &GrowthRefusal,
+    refusal: &Refusal,
     commands: &[RefCommand],
     has_objects: bool,
     rejected: &mut Rejections,
 ) {
     for command in commands {
         if command.is_creation() || (has_objects && command.new.is_some()) {
-            let forbidden = || Refusal::forbidden(refusal.to_string());
-            rejected.entry(command.name.clone()).or_insert_with(forbidden);
+            rejected.entry(command.name.clone()).or_insert_with(|| refusal.clone());
         }
     }
 }
 
 /// What one push adds to a repository.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Growth<'a> {
+pub(super) struct Growth {
     /// The repository's size without the push and its batch.
     from: ByteSize,
     /// Zero for a push that only deletes refs or moves them to stored objects.
     pub(super) added: ByteSize,
-    /// Set if the push adds anything, and a storage limit forbids that.
-    refusal: Option<&'a GrowthRefusal>,
 }
 
-impl<'a> Growth<'a> {
+impl Growth {
     pub(super) fn new(
-        snapshot: &'a PushSnapshot,
+        snapshot: &PushSnapshot,
         staged: &StagedReplicas,
         commands: &[RefCommand],
     ) -> Self {
@@ -75,16 +71,11 @@ impl<'a> Growth<'a> {
         };
         let created = commands.iter().filter(|command| command.is_creation());
         let refs = LooseCost::of(created.map(|command| &command.name.0[..]));
-        let grows = staged.has_objects || commands.iter().any(RefCommand::is_creation);
-        let refusal = snapshot.blockers.growth_refusal.as_ref().filter(|_| grows);
-        Self { from, added: staged.sizes.staged + refs.bytes(), refusal }
+        Self { from, added: staged.sizes.staged + refs.bytes() }
     }
 
     /// Refuses the push if it does not fit after other pushes have added `ahead`.
     pub(super) fn check(self, settings: &PushSettings, ahead: ByteSize) -> Result<(), Refusal> {
-        if let Some(refusal) = self.refusal {
-            return Err(Refusal::forbidden(refusal.to_string()));
-        }
         let from = self.from + ahead;
         match settings.max_repository_size.nonzero() {
             Some(limit) if self.added > ByteSize::ZERO && from + self.added > limit => {

@@ -1,17 +1,16 @@
 //! Turns the end of a push into the client's report and the outcome in metrics and logs.
 
 use super::PushCoordinator;
-use super::access::AccessError;
 use super::batch::{QueueOutcome, RefResults};
 use super::commands::ReceivePackRequest;
 use super::commit::CommitOutcome;
+use super::policy::{self, Rejections};
 use super::report::{StatusReport, sanitize_reason};
 use crate::request_tally::Circumstances;
 use tokio::time::Instant;
 use trued_model::ByteSize;
 use trued_model::goal::GoalEvent;
-use trued_model::id::RepositoryId;
-use trued_model::push::RejectReason;
+use trued_model::refusal::{Refusal, RefusalKind};
 use trued_model::wire::push::RefName;
 
 const OUTCOME_COMMITTED: &str = "committed";
@@ -22,125 +21,27 @@ const OUTCOME_UNKNOWN: &str = "unknown";
 /// Metric outcome for a push that is invalid or not permitted.
 pub(super) const OUTCOME_REJECTED: &str = "refused";
 /// Metric outcome for a push that failed temporarily through no fault of the client.
-pub(super) const OUTCOME_UNAVAILABLE: &str = "unavailable";
-/// Metric outcome for a push that a limit rejected, usually its client's share.
-pub(super) const OUTCOME_OVERLOADED: &str = "overloaded";
-/// Rejection reason for a push whose client disconnected.
-const CLIENT_GONE_MESSAGE: &str = "the client disconnected";
+const OUTCOME_UNAVAILABLE: &str = "unavailable";
 /// Rejection reason for a push that may have committed.
 pub(super) const UNKNOWN_OUTCOME_MESSAGE: &str = "push outcome unknown";
 
-/// Why a push or one of its commands fails.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Refusal {
-    pub kind: RefusalKind,
-    /// Shown to the client.
-    pub reason: String,
-    /// Set where it is known, so that a repository which keeps failing is noticed.
-    pub(super) repository: Option<RepositoryId>,
-}
-
-/// The classes of [`SubmitError`](super::SubmitError).
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum RefusalKind {
-    Removed,
-    Stale,
-    NotFastForward,
-    Forbidden,
-    Invalid,
-    Overloaded,
-    /// Clients may retry, but nothing has failed: for example, a recovery holds all writes.
-    Held,
-    Unavailable,
-    Unknown,
-}
-
-impl Refusal {
-    pub(super) fn new(kind: RefusalKind, reason: impl Into<String>) -> Self {
-        Self { kind, reason: reason.into(), repository: None }
-    }
-
-    pub(super) fn of(self, repository: RepositoryId) -> Self {
-        Self { repository: Some(repository), ..self }
-    }
-
-    pub fn forbidden(reason: impl Into<String>) -> Self {
-        Self::new(RefusalKind::Forbidden, reason)
-    }
-
-    pub(super) fn invalid(reason: impl Into<String>) -> Self {
-        Self::new(RefusalKind::Invalid, reason)
-    }
-
-    pub fn unavailable(reason: impl Into<String>) -> Self {
-        Self::new(RefusalKind::Unavailable, reason)
-    }
-
-    pub fn overloaded(reason: impl Into<String>) -> Self {
-        Self::new(RefusalKind::Overloaded, reason)
-    }
-
-    pub(super) fn client_gone() -> Self {
-        Self::invalid(CLIENT_GONE_MESSAGE)
-    }
-
-    pub(crate) fn held(reason: impl Into<String>) -> Self {
-        Self::new(RefusalKind::Held, reason)
-    }
-
-    pub(super) const fn outcome(&self) -> &'static str {
-        match self.kind {
-            RefusalKind::Removed
-            | RefusalKind::Stale
-            | RefusalKind::NotFastForward
-            | RefusalKind::Forbidden
-            | RefusalKind::Held
-            | RefusalKind::Invalid => OUTCOME_REJECTED,
-            RefusalKind::Overloaded => OUTCOME_OVERLOADED,
-            RefusalKind::Unavailable => OUTCOME_UNAVAILABLE,
-            RefusalKind::Unknown => OUTCOME_UNKNOWN,
-        }
-    }
-
-    /// Logs and counts a push that ends before its task starts.
-    pub(super) fn record(&self, coordinator: &PushCoordinator, started: Instant) {
-        let outcome = self.outcome();
-        trued_runtime::warn_or_info!(
-            merits_warning(outcome),
-            outcome,
-            reason = self.reason.as_str(),
-            "push rejected"
-        );
-        let circumstances = Circumstances { repository: self.repository, cause: &self.reason };
-        coordinator.metrics.completed(outcome, circumstances, ByteSize::ZERO, started.elapsed());
-    }
+/// Logs and counts a push that ends before its task starts.
+pub(super) fn record(coordinator: &PushCoordinator, refusal: &Refusal, started: Instant) {
+    let outcome = refusal.outcome();
+    trued_runtime::warn_or_info!(
+        merits_warning(outcome),
+        outcome,
+        reason = refusal.reason.as_str(),
+        "push rejected"
+    );
+    let circumstances = Circumstances { repository: refusal.repository, cause: &refusal.reason };
+    coordinator.metrics.completed(outcome, circumstances, ByteSize::ZERO, started.elapsed());
 }
 
 /// Whether an operator should see the outcome in the log. The charts count more outcomes as
 /// failures; see [`crate::request_tally`].
 pub(super) fn merits_warning(outcome: &str) -> bool {
     [OUTCOME_UNAVAILABLE, OUTCOME_UNKNOWN].contains(&outcome)
-}
-
-impl From<AccessError> for Refusal {
-    fn from(error: AccessError) -> Self {
-        match error {
-            AccessError::Revoked => Self::forbidden(error.to_string()),
-            AccessError::Unavailable => Self::unavailable(error.to_string()),
-        }
-    }
-}
-
-impl From<RejectReason> for Refusal {
-    fn from(reason: RejectReason) -> Self {
-        let kind = match reason {
-            RejectReason::AlreadyExists | RejectReason::DoesNotExist | RejectReason::Stale => {
-                RefusalKind::Stale
-            }
-            _ => RefusalKind::Invalid,
-        };
-        Self::new(kind, reason.message())
-    }
 }
 
 /// The result of a push, for the client and for metrics.
@@ -155,12 +56,15 @@ pub(super) struct FinishedPush {
 
 impl FinishedPush {
     pub(super) fn refused(request: &ReceivePackRequest, refusal: Refusal) -> Self {
+        if refusal.kind == RefusalKind::InvalidPack {
+            return Self::invalid_pack(request, refusal.reason);
+        }
         let report = StatusReport::rejected(ref_names(request), &refusal.reason);
         Self { outcome: refusal.outcome(), report, message: None, refusal: Some(refusal) }
     }
 
     /// Reports a pack that the replicas rejected. `reason` is the error from `git index-pack`.
-    pub(super) fn invalid_pack(request: &ReceivePackRequest, reason: String) -> Self {
+    fn invalid_pack(request: &ReceivePackRequest, reason: String) -> Self {
         if request.shallow && reason.contains("did not receive expected object") {
             let hint = "the server lacks history behind this shallow clone; run \
                         `git fetch --unshallow` and push again";
@@ -173,6 +77,13 @@ impl FinishedPush {
             refusal: Some(Refusal::invalid(&reason)),
             message: Some(reason),
         }
+    }
+
+    /// Reports a push none of whose commands may proceed. Those of an atomic push fail together.
+    pub(super) fn rejected(request: &ReceivePackRequest, rejected: &Rejections) -> Self {
+        let refs = policy::reject_all(&request.commands, rejected);
+        let refusal = rejected.values().next().cloned();
+        Self { refusal, ..Self::with_refs(OUTCOME_REJECTED, refs) }
     }
 
     /// Reports a push that has left the write queue.
@@ -223,7 +134,7 @@ impl FinishedPush {
 }
 
 /// Builds the report for a pack that was not rejected.
-pub(super) fn report_of(refs: RefResults) -> StatusReport {
+fn report_of(refs: RefResults) -> StatusReport {
     let refs = refs.into_iter().map(|(name, refusal)| (name, refusal.map(|found| found.reason)));
     StatusReport { unpack: None, refs: refs.collect() }
 }

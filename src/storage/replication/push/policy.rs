@@ -13,7 +13,6 @@ pub mod pre_receive;
 use super::access::AccessCheck;
 use super::batch::RefResults;
 use super::commands::ReceivePackRequest;
-use super::outcome::{Refusal, RefusalKind};
 use std::collections::{BTreeMap, BTreeSet};
 use trued_model::branch_rules::{RepositoryRules, RuleVerdict};
 use trued_model::checksum::RefTarget;
@@ -21,6 +20,7 @@ use trued_model::hidden_refs::HiddenRefs;
 use trued_model::permissions::matches_glob;
 use trued_model::push::{INITIAL_HEAD, RefListing, RejectReason};
 use trued_model::refname;
+use trued_model::refusal::{Refusal, RefusalKind};
 use trued_model::wire::push::{Ancestry, RefCommand, RefMove, RefName};
 
 /// Commands that are checked before other tasks get a turn.

@@ -4,32 +4,29 @@
 use super::advertise::DATABASE_BEHIND_MESSAGE;
 use super::commands::{self, CommandsError, ParsedRequest, ReceivePackRequest, RequestLimits};
 use super::limits::{check_inodes, reject_growth};
-use super::outcome::{
-    OUTCOME_OVERLOADED, OUTCOME_REJECTED, Refusal, RefusalKind, ref_names, report_of,
-};
+use super::outcome::{FinishedPush, record, ref_names};
 use super::policy::hook_context::HookContext;
 use super::policy::{Findings, Policy, Rejections};
 use super::report::StatusReport;
 use super::snapshot::PushSnapshot;
 use super::task::PushTask;
 use super::upload::{PackChecks, PackUpload};
-use super::{
-    DATABASE_DOWN_MESSAGE, PushContext, PushCoordinator, PushError, PushResult, batch, policy,
-};
+use super::{DATABASE_DOWN_MESSAGE, PushContext, PushCoordinator, PushResult, batch, policy};
 use crate::fanout::{self, FanoutError, ReplicaSink, fan_out};
 use crate::request_tally::Circumstances;
 use bytes::Bytes;
 use futures::StreamExt as _;
-use std::io;
 use std::sync::Arc;
 use tokio::time::Instant;
 use tracing::Instrument as _;
-use trued_db::storage::mirrors;
 use trued_git::pack::PackHeader;
 use trued_git::pktline::{FLUSH, PacketError, PktLineReader};
 use trued_model::ByteSize;
 use trued_model::client::Client;
+use trued_model::refusal::Refusal;
+use trued_model::refusal::RefusalKind;
 use trued_model::wire::push::{RefCommand, RefMove};
+use trued_model::write_gate::{Actor, Write};
 use trued_runtime::body::{ByteStream, drain, drain_up_to};
 use trued_runtime::memory::{Reservation, hold};
 
@@ -44,41 +41,12 @@ const MIN_COMMAND_BYTES: usize = 128 * BYTES_PER_COMMAND;
 /// Memory in bytes for inflating a request and splitting it into lines.
 const PARSER_MEMORY: usize = 384 * 1024;
 
-/// Who sends a push.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Pusher {
-    Client,
-    /// May also write to a mirror.
-    Server,
-}
-
-/// Why a push ended before its task could start. The caller logs and counts it.
-enum NotStarted {
-    Refused(Refusal),
-    /// No command is permitted, or the push is atomic.
-    ByPolicy(Rejections),
-    Pack(PackFailure),
-}
-
-impl From<Refusal> for NotStarted {
-    fn from(refusal: Refusal) -> Self {
-        Self::Refused(refusal)
-    }
-}
-
-/// Why the client's pack did not reach the replicas.
-enum PackFailure {
-    Interrupted(io::Error),
-    /// Contains the reason for the report.
-    Invalid(String),
-}
-
 /// Serves `git-receive-pack`. Dropping the future before the body ends cancels the push.
 pub async fn receive_pack(
     coordinator: &Arc<PushCoordinator>,
     context: &PushContext,
     body: ByteStream,
-) -> Result<PushResult, PushError> {
+) -> Result<PushResult, Refusal> {
     let span = tracing::info_span!(
         "router.push",
         repository.id = %context.repository,
@@ -91,11 +59,11 @@ async fn receive(
     coordinator: &Arc<PushCoordinator>,
     context: &PushContext,
     body: ByteStream,
-) -> Result<PushResult, PushError> {
+) -> Result<PushResult, Refusal> {
     let started = Instant::now();
     let snapshot = match PushSnapshot::read(coordinator, context.repository).await {
         Ok(Some(snapshot)) => snapshot,
-        Ok(None) => return Err(PushError::NotFound),
+        Ok(None) => return Err(Refusal::removed()),
         Err(error) => {
             tracing::warn!(error = &error as &dyn std::error::Error, "cannot route push");
             let refusal = Refusal::unavailable(DATABASE_DOWN_MESSAGE);
@@ -127,14 +95,15 @@ async fn receive(
 }
 
 /// Starts the reservation that covers a push until its task has ended and its report is sent.
-fn reserve_parser(
-    coordinator: &PushCoordinator,
-    client: &Client,
-) -> Result<Reservation, PushError> {
-    coordinator.memory.reserve(client, PARSER_MEMORY).map_err(|error| {
-        coordinator.metrics.rejected_early(OUTCOME_OVERLOADED, Circumstances::default());
-        PushError::Overloaded(error.to_string())
-    })
+fn reserve_parser(coordinator: &PushCoordinator, client: &Client) -> Result<Reservation, Refusal> {
+    let reserved = coordinator.memory.reserve(client, PARSER_MEMORY);
+    reserved.map_err(|error| counted(coordinator, Refusal::overloaded(error.to_string())))
+}
+
+/// Counts a request that ends before it is known to be a push.
+fn counted(coordinator: &PushCoordinator, refusal: Refusal) -> Refusal {
+    coordinator.metrics.rejected_early(refusal.outcome(), Circumstances::default());
+    refusal
 }
 
 impl PushResult {
@@ -150,7 +119,7 @@ pub async fn reject_unavailable(
     client: &Client,
     refusal: Refusal,
     body: ByteStream,
-) -> Result<PushResult, PushError> {
+) -> Result<PushResult, Refusal> {
     let started = Instant::now();
     let mut memory = reserve_parser(coordinator, client)?;
     let mut reader = PktLineReader::new(body);
@@ -176,32 +145,32 @@ async fn reject_unparsable(
     reader: PktLineReader,
     error: &CommandsError,
     mut memory: Reservation,
-) -> Result<PushResult, PushError> {
+) -> Result<PushResult, Refusal> {
     // The commands are gone, and a push that competed with them for memory can now finish.
     memory.shrink_to(PARSER_MEMORY);
-    let lacks_memory = matches!(error, CommandsError::Memory(..));
-    let outcome = if lacks_memory { OUTCOME_OVERLOADED } else { OUTCOME_REJECTED };
-    coordinator.metrics.rejected_early(outcome, Circumstances::default());
-
-    let push_error = match error {
-        // Git does not show the body of an HTTP error, so use a status report if possible.
-        CommandsError::Memory(_, capabilities) if capabilities.report => {
-            drain_up_to(reader.rest(), coordinator.settings.max_pack_size).await;
-            let report = StatusReport::rejected(std::iter::empty(), &error.to_string());
-            return Ok(PushResult::complete(report.encode(*capabilities)));
-        }
-        CommandsError::Memory(..) => PushError::Overloaded(error.to_string()),
-        CommandsError::TooLarge(_) => PushError::TooLarge(error.to_string()),
+    let refusal = match error {
+        CommandsError::Memory(..) => Refusal::overloaded(error.to_string()),
+        CommandsError::TooLarge(_) => Refusal::new(RefusalKind::TooLarge, error.to_string()),
         CommandsError::Malformed(_)
         | CommandsError::Packets(PacketError::Malformed | PacketError::Truncated) => {
-            PushError::Malformed(error.to_string())
+            Refusal::invalid(error.to_string())
         }
         CommandsError::Packets(PacketError::Interrupted(cause)) => {
-            return Err(PushError::from_body(cause));
+            return Err(counted(coordinator, Refusal::of_body(cause)));
         }
     };
+    let refusal = counted(coordinator, refusal);
+
+    // Git does not show the body of an HTTP error, so use a status report if possible.
+    if let CommandsError::Memory(_, capabilities) = error
+        && capabilities.report
+    {
+        drain_up_to(reader.rest(), coordinator.settings.max_pack_size).await;
+        let report = StatusReport::rejected(std::iter::empty(), &refusal.reason);
+        return Ok(PushResult::complete(report.encode(*capabilities)));
+    }
     drain(reader.rest()).await;
-    Err(push_error)
+    Err(refusal)
 }
 
 /// Drains the pack and rejects every ref.
@@ -213,7 +182,7 @@ async fn drain_and_reject(
     started: Instant,
 ) -> PushResult {
     drain_up_to(rest, coordinator.settings.max_pack_size).await;
-    refusal.record(coordinator, started);
+    record(coordinator, &refusal, started);
     PushResult::complete(
         StatusReport::rejected(ref_names(request), &refusal.reason).encode(request.capabilities),
     )
@@ -228,37 +197,23 @@ async fn push(
     context: &PushContext,
     started: Instant,
     memory: &Arc<Reservation>,
-) -> Result<PushResult, PushError> {
+) -> Result<PushResult, Refusal> {
     let pack = request.has_pack().then_some(&mut rest);
-    match start_push(coordinator, snapshot, request, pack, context, started).await {
-        Ok(task) => Ok(PushResult { report: task.start(Arc::clone(memory)) }),
-        Err(NotStarted::Refused(refusal)) => {
-            let refusal = refusal.of(context.repository);
-            Ok(drain_and_reject(coordinator, rest, request, refusal, started).await)
-        }
-        Err(NotStarted::ByPolicy(rejected)) => {
-            Ok(reject_by_policy(coordinator, rest, request, &rejected, started).await)
-        }
-        Err(NotStarted::Pack(failure)) => {
-            coordinator.metrics.completed(
-                OUTCOME_REJECTED,
-                Circumstances::default(),
-                ByteSize::ZERO,
-                started.elapsed(),
-            );
-            let report = match failure {
-                PackFailure::Interrupted(cause) => return Err(PushError::from_body(&cause)),
-                PackFailure::Invalid(reason) => {
-                    StatusReport::unpack_failed(ref_names(request), &reason)
-                }
-            };
-            Ok(PushResult::complete(report.encode(request.capabilities)))
-        }
+    let finished = match start_push(coordinator, snapshot, request, pack, context, started).await {
+        Ok(task) => return Ok(PushResult { report: task.start(Arc::clone(memory)) }),
+        Err(finished) => finished,
+    };
+    if let Some(refusal) = finished.refusal
+        && matches!(refusal.kind, RefusalKind::Interrupted | RefusalKind::TooSlow)
+    {
+        return Err(refusal);
     }
+    drain_up_to(rest, coordinator.settings.max_pack_size).await;
+    Ok(PushResult::complete(finished.report.encode(request.capabilities)))
 }
 
 /// Applies the policy and sends the pack to the replicas. Returns the task that completes the push.
-/// After a failure, `pack` has whatever remains to be drained.
+/// A failure is logged and counted, and `pack` then has whatever remains to be drained.
 async fn start_push(
     coordinator: &Arc<PushCoordinator>,
     snapshot: &PushSnapshot,
@@ -266,7 +221,52 @@ async fn start_push(
     mut pack: Option<&mut ByteStream>,
     context: &PushContext,
     started: Instant,
-) -> Result<PushTask, NotStarted> {
+) -> Result<PushTask, FinishedPush> {
+    let fail = |finished: FinishedPush| {
+        if let Some(refusal) = finished.refusal.clone() {
+            record(coordinator, &refusal.of(context.repository), started);
+        }
+        finished
+    };
+    let refuse = |refusal| fail(FinishedPush::refused(request, refusal));
+    let Screening { hook_context, moves, rejected } =
+        screen(coordinator, snapshot, request, &mut pack, context).await.map_err(refuse)?;
+    let permitted = policy::permitted(&request.commands, &rejected);
+    if permitted.is_empty() || (request.capabilities.atomic && !rejected.is_empty()) {
+        return Err(fail(FinishedPush::rejected(request, &rejected)));
+    }
+    let sent = send_pack(coordinator, snapshot, &context.client, permitted, moves, pack).await;
+    let (upload, pack_size) = sent.map_err(refuse)?;
+
+    Ok(PushTask {
+        coordinator: Arc::clone(coordinator),
+        repository: snapshot.repository.id,
+        request: request.clone(),
+        rejected,
+        hook_context,
+        access_check: context.access_check.clone(),
+        upload,
+        pack_size,
+        started,
+    })
+}
+
+/// What is known about a push before its objects arrive.
+struct Screening {
+    hook_context: Option<HookContext>,
+    /// The updates that must be fast-forwards.
+    moves: Vec<RefMove>,
+    rejected: Rejections,
+}
+
+/// Runs the checks that need no objects. Discards `pack` if the repository may not grow.
+async fn screen(
+    coordinator: &PushCoordinator,
+    snapshot: &PushSnapshot,
+    request: &ReceivePackRequest,
+    pack: &mut Option<&mut ByteStream>,
+    context: &PushContext,
+) -> Result<Screening, Refusal> {
     let client = &context.client;
     let mut findings = apply_policy(coordinator, snapshot, context, request).await?;
     let mut hook_context = coordinator
@@ -278,22 +278,30 @@ async fn start_push(
     }
     let mut moves = findings.moves();
     let mut rejected = findings.into_rejections();
-    if let Some(refusal) = &snapshot.blockers.growth_refusal {
+    if let Err(refusal) = snapshot.permit(Write::Grow, Actor::Client) {
         let has_objects = match pack.as_deref_mut() {
             Some(pack) => Box::pin(discard_objects(coordinator, pack)).await?,
             None => false,
         };
-        reject_growth(refusal, &request.commands, has_objects, &mut rejected);
+        reject_growth(&refusal, &request.commands, has_objects, &mut rejected);
         if has_objects {
             // Only deletions are left.
-            pack = None;
+            *pack = None;
             moves.clear();
         }
     }
-    let permitted = policy::permitted(&request.commands, &rejected);
-    if permitted.is_empty() || (request.capabilities.atomic && !rejected.is_empty()) {
-        return Err(NotStarted::ByPolicy(rejected));
-    }
+    Ok(Screening { hook_context, moves, rejected })
+}
+
+/// Copies the client's pack to a quorum of replicas. Returns their upload and the pack's size.
+async fn send_pack(
+    coordinator: &Arc<PushCoordinator>,
+    snapshot: &PushSnapshot,
+    client: &Client,
+    permitted: Vec<RefCommand>,
+    moves: Vec<RefMove>,
+    mut pack: Option<&mut ByteStream>,
+) -> Result<(PackUpload, ByteSize), Refusal> {
     check_inodes(&coordinator.settings, &permitted)?;
 
     // The parser's memory covers what is read ahead.
@@ -313,41 +321,27 @@ async fn start_push(
     let forwarded = match pack.filter(|_| whole_size.is_none()) {
         None => Ok(whole_size.unwrap_or(ByteSize::ZERO)),
         Some(pack) => match coordinator.memory.reserve(client, fanout::memory_for(sinks.len())) {
-            Ok(_buffers) => forward_pack(coordinator, take(pack), sinks, upload.needed)
-                .await
-                .map_err(NotStarted::Pack),
-            Err(error) => Err(Refusal::overloaded(error.to_string()).into()),
+            Ok(_buffers) => forward_pack(coordinator, take(pack), sinks, upload.needed).await,
+            Err(error) => Err(Refusal::overloaded(error.to_string())),
         },
     };
-    let pack_size = match forwarded {
-        Ok(size) => size,
-        Err(failure) => {
+    match forwarded {
+        Ok(size) => Ok((upload, size)),
+        Err(refusal) => {
             upload.abort(coordinator);
-            return Err(failure);
+            Err(refusal)
         }
-    };
-
-    Ok(PushTask {
-        coordinator: Arc::clone(coordinator),
-        repository: snapshot.repository.id,
-        request: request.clone(),
-        rejected,
-        hook_context,
-        access_check: context.access_check.clone(),
-        upload,
-        pack_size,
-        started,
-    })
+    }
 }
 
 /// Drains the pack if it has objects, and returns whether it had.
 async fn discard_objects(
     coordinator: &PushCoordinator,
     pack: &mut ByteStream,
-) -> Result<bool, NotStarted> {
+) -> Result<bool, Refusal> {
     let (start, whole) = first_push::peek(take(pack), PackHeader::LEN)
         .await
-        .map_err(|cause| NotStarted::Pack(PackFailure::Interrupted(cause)))?;
+        .map_err(|cause| Refusal::of_body(&cause))?;
     let has_objects = first_push::is_nonempty_pack(&start);
     if has_objects {
         drain_up_to(whole, coordinator.settings.max_pack_size).await;
@@ -369,7 +363,7 @@ async fn apply_policy(
     context: &PushContext,
     request: &ReceivePackRequest,
 ) -> Result<Findings, Refusal> {
-    check_writable(coordinator, snapshot, Pusher::Client)?;
+    check_writable(coordinator, snapshot, Actor::Client)?;
     let rules = coordinator.rules_at(snapshot).await.map_err(Refusal::unavailable)?;
     let policy = Policy {
         hidden_refs: &coordinator.settings.hidden_refs,
@@ -386,18 +380,16 @@ async fn forward_pack(
     pack: ByteStream,
     sinks: Vec<ReplicaSink>,
     needed: usize,
-) -> Result<ByteSize, PackFailure> {
+) -> Result<ByteSize, Refusal> {
     let settings = &coordinator.settings;
     match fan_out(pack, sinks, needed, settings.stall_timeout, settings.max_pack_size).await {
         // Git sends an empty pack rather than none, so zero bytes is an error.
-        Ok(ByteSize::ZERO) => {
-            Err(PackFailure::Invalid("eof before pack header was fully read".to_owned()))
-        }
+        Ok(ByteSize::ZERO) => Err(Refusal::invalid_pack("eof before pack header was fully read")),
         Ok(size) => Ok(size),
-        Err(FanoutError::Interrupted(cause)) => Err(PackFailure::Interrupted(cause)),
+        Err(FanoutError::Interrupted(cause)) => Err(Refusal::of_body(&cause)),
         // The replicas' responses explain why. Invalid objects are rejected before the pack ends.
         Err(FanoutError::NoReceivers) => Ok(ByteSize::ZERO),
-        Err(error @ FanoutError::TooLarge(_)) => Err(PackFailure::Invalid(error.to_string())),
+        Err(error @ FanoutError::TooLarge(_)) => Err(Refusal::invalid_pack(error.to_string())),
     }
 }
 
@@ -441,20 +433,13 @@ async fn begin_upload(
 pub(super) fn check_writable(
     coordinator: &PushCoordinator,
     snapshot: &PushSnapshot,
-    pusher: Pusher,
+    actor: Actor,
 ) -> Result<(), Refusal> {
     if let Some(reason) = coordinator.database_unavailable() {
         return Err(Refusal::unavailable(reason));
     }
     let blockers = &snapshot.blockers;
-    if pusher == Pusher::Client
-        && let Some(url) = &blockers.upstream
-    {
-        return Err(Refusal::forbidden(mirrors::refusal_message(url)));
-    }
-    if let Some(refusal) = blockers.recovery_refusal {
-        return Err(Refusal::held(refusal));
-    }
+    snapshot.permit(Write::Update, actor)?;
     if blockers.is_database_behind {
         return Err(Refusal::unavailable(DATABASE_BEHIND_MESSAGE));
     }
@@ -466,25 +451,4 @@ pub(super) fn check_writable(
         return Err(Refusal::unavailable(reason));
     }
     Ok(())
-}
-
-/// Drains the pack and reports the per-ref rejections. The other refs of an atomic push fail too.
-async fn reject_by_policy(
-    coordinator: &PushCoordinator,
-    rest: ByteStream,
-    request: &ReceivePackRequest,
-    rejected: &Rejections,
-    started: Instant,
-) -> PushResult {
-    drain_up_to(rest, coordinator.settings.max_pack_size).await;
-    let reason = rejected.values().next().map(|refusal| refusal.reason.as_str());
-    tracing::info!(outcome = OUTCOME_REJECTED, reason, "push rejected");
-    coordinator.metrics.completed(
-        OUTCOME_REJECTED,
-        Circumstances::default(),
-        ByteSize::ZERO,
-        started.elapsed(),
-    );
-    let refs = policy::reject_all(&request.commands, rejected);
-    PushResult::complete(report_of(refs).encode(request.capabilities))
 }

@@ -6,7 +6,7 @@
 
 use super::PushCoordinator;
 use super::commands::{Capabilities, ReceivePackRequest};
-use super::receive::{Pusher, check_writable};
+use super::receive::check_writable;
 use super::snapshot::PushSnapshot;
 use super::task::PushTask;
 use super::upload::{PackChecks, PackUpload};
@@ -25,6 +25,7 @@ use trued_model::hidden_refs::HiddenRefs;
 use trued_model::id::RepositoryId;
 use trued_model::push::{HEAD, INITIAL_HEAD, RefListing, RefUpdateError, RejectReason};
 use trued_model::wire::push::{RefCommand, RefName, RefSelection};
+use trued_model::write_gate::{Actor, Permit};
 use trued_runtime::body::{ByteStream, drain};
 
 /// Each ref in request order, with its rejection reason if any.
@@ -46,12 +47,12 @@ struct ServerPush<'a> {
 /// caller is dropped. The push log records `actor` as the pusher.
 pub async fn update_refs(
     coordinator: &Arc<PushCoordinator>,
-    id: RepositoryId,
+    permit: Permit,
     actor: &str,
     commands: Vec<RefCommand>,
     atomic: bool,
 ) -> Result<RefUpdateResults, RefUpdateError> {
-    let snapshot = read_snapshot(coordinator, id).await?;
+    let snapshot = read_snapshot(coordinator, permit.id()).await?;
     let push = ServerPush { actor, commands, atomic, pack: None };
     push_commands(coordinator, &snapshot, push).await
 }
@@ -60,12 +61,12 @@ pub async fn update_refs(
 /// repository lacks, and may be thin. The push log records `actor` as the pusher.
 pub async fn update_refs_with_pack(
     coordinator: &Arc<PushCoordinator>,
-    id: RepositoryId,
+    permit: Permit,
     actor: &str,
     commands: Vec<RefCommand>,
     pack: Option<ByteStream>,
 ) -> Result<(), RefUpdateError> {
-    let snapshot = read_snapshot(coordinator, id).await?;
+    let snapshot = read_snapshot(coordinator, permit.id()).await?;
     let push = ServerPush { actor, commands, atomic: true, pack };
     require_all(push_commands(coordinator, &snapshot, push).await?)
 }
@@ -93,12 +94,12 @@ pub async fn is_empty(
 /// Populates an empty repository atomically with all refs and `HEAD`, from a pack of their objects.
 pub async fn populate(
     coordinator: &Arc<PushCoordinator>,
-    id: RepositoryId,
+    permit: Permit,
     actor: &str,
     desired: RefListing,
     pack: ByteStream,
 ) -> Result<(), RefUpdateError> {
-    let (snapshot, current) = match require_empty(coordinator, id).await {
+    let (snapshot, current) = match require_empty(coordinator, permit.id()).await {
         Ok(found) => found,
         Err(reason) => return drain_and_reject(Some(pack), reason).await,
     };
@@ -110,7 +111,7 @@ pub async fn populate(
         commands.push(RefCommand { name, old: Some(current.head), new: Some(desired.head) });
     }
     if commands.is_empty() {
-        route_leases::wait_for_outdated(&coordinator.database, id).await;
+        route_leases::wait_for_outdated(&coordinator.database, permit.id()).await;
         return Ok(());
     }
     let push = ServerPush { actor, commands, atomic: true, pack: Some(pack) };
@@ -152,14 +153,14 @@ async fn drain_and_reject<T>(
 /// Points `HEAD` at a branch, which need not exist yet.
 pub async fn set_head(
     coordinator: &Arc<PushCoordinator>,
-    id: RepositoryId,
+    permit: Permit,
     actor: &str,
     branch: &str,
 ) -> Result<(), RefUpdateError> {
     let new = RefTarget::Symbolic(branch.to_owned());
     let mut reason = String::new();
     for _ in 0..MAX_ATTEMPTS {
-        let snapshot = read_snapshot(coordinator, id).await?;
+        let snapshot = read_snapshot(coordinator, permit.id()).await?;
         let current = authoritative_listing(coordinator, &snapshot).await?;
         let name = RefName(HEAD.to_vec());
         let command = RefCommand { name, old: Some(current.head), new: Some(new.clone()) };
@@ -204,7 +205,7 @@ async fn push_commands(
 ) -> Result<RefUpdateResults, RefUpdateError> {
     let ServerPush { actor, commands, atomic, pack } = push;
     let started = Instant::now();
-    if let Err(refusal) = check_writable(coordinator, snapshot, Pusher::Server) {
+    if let Err(refusal) = check_writable(coordinator, snapshot, Actor::Server) {
         return drain_and_reject(pack, RefUpdateError::Push(refusal.reason)).await;
     }
 
@@ -304,18 +305,26 @@ mod tests {
             RefCommand { name: name("HEAD"), old: Some(head("main")), new: Some(head("a")) };
         for command in [point, delete] {
             assert_eq!(
-                update_refs(&fleet.coordinator, ID, "", vec![command], true).await.unwrap()[0].1,
+                update_refs(&fleet.coordinator, Permit::for_repair(ID), "", vec![command], true)
+                    .await
+                    .unwrap()[0]
+                    .1,
                 None
             );
         }
         let refs =
             ["a", "b", "b/c"].map(|branch| (name(&format!("refs/heads/{branch}")), tip())).into();
         let pack = Box::pin(futures::stream::iter([Ok(bytes::Bytes::from_static(b"PACK"))]));
-        let reason =
-            populate(&fleet.coordinator, ID, "", RefListing { head: head("a"), refs }, pack)
-                .await
-                .unwrap_err()
-                .to_string();
+        let reason = populate(
+            &fleet.coordinator,
+            Permit::for_repair(ID),
+            "",
+            RefListing { head: head("a"), refs },
+            pack,
+        )
+        .await
+        .unwrap_err()
+        .to_string();
         assert!(reason.starts_with("refs/heads/b"), "{reason}");
     }
 }

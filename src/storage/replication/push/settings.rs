@@ -74,6 +74,9 @@ settings_section! {
         /// Refs that clients can neither see nor update. A router passes in `router.hide_refs`.
         hidden_refs: HiddenRefs = HiddenRefs::default(),
 
+        /// Whether a new LFS pointer needs its object. A router sets this if it serves LFS.
+        checks_lfs_pointers: bool = false,
+
         /// Timeout for listing a replica's refs.
         list_refs_timeout: Duration = Duration::from_secs(30),
 

@@ -12,7 +12,9 @@ use trued_model::client::Client;
 use trued_model::fleet::{DiskState, Repository, quorum};
 use trued_model::id::RepositoryId;
 use trued_model::push::RefListing;
+use trued_model::refusal::Refusal;
 use trued_model::wire::push::RefSelection;
+use trued_model::write_gate::{self, Actor, Permit, Write};
 use trued_rpc::CallError;
 use trued_runtime::memory::{Account, MemoryError, Reservation};
 
@@ -60,6 +62,10 @@ impl AuthoritativeRefs {
 }
 
 impl PushSnapshot {
+    pub(super) fn permit(&self, write: Write, actor: Actor) -> Result<Permit, Refusal> {
+        write_gate::decide(write, actor, self.repository.id, &self.blockers.conditions)
+    }
+
     /// Reads the snapshot. Returns `None` if the repository is missing or removed.
     pub(super) async fn read(
         coordinator: &PushCoordinator,

@@ -2,13 +2,13 @@
 
 use super::access::AccessCheck;
 use super::commands::ReceivePackRequest;
-use super::outcome::{FinishedPush, Refusal};
+use super::outcome::FinishedPush;
 use super::policy::hook_context::HookContext;
 use super::policy::{Findings, Rejections};
 use super::queue::QueuedPush;
 use super::report::{keepalive, side_band_message};
-use super::upload::{PackUpload, UploadError, discard_staged};
-use super::{PushCoordinator, waiting};
+use super::upload::{PackUpload, discard_staged};
+use super::{PushCoordinator, lfs_pointers, waiting};
 use crate::request_tally::Circumstances;
 use bytes::Bytes;
 use futures::StreamExt as _;
@@ -21,6 +21,8 @@ use tracing::Instrument as _;
 use trued_db::route_leases;
 use trued_model::ByteSize;
 use trued_model::id::RepositoryId;
+use trued_model::refusal::Refusal;
+use trued_model::refusal::RefusalKind;
 use trued_runtime::body::ByteStream;
 use trued_runtime::memory::Reservation;
 
@@ -128,22 +130,30 @@ impl PushTask {
             ..
         } = self;
 
-        let staged = match upload.await_staged(&coordinator, started, &disconnected).await {
+        let mut staged = match upload.await_staged(&coordinator, started, &disconnected).await {
             Ok(staged) => staged,
-            Err(error) => return failed_upload(&coordinator, &request, error),
+            Err(refusal) => {
+                if refusal.kind == RefusalKind::Unavailable {
+                    coordinator.metrics.quorum_missed();
+                }
+                return FinishedPush::refused(&request, refusal);
+            }
         };
         for (name, reason) in &staged.rejected_commands {
             rejected.insert(name.clone(), Refusal::invalid(reason));
         }
 
-        if let Some(context) = &mut hook_context {
-            match context.finish(&coordinator.agents, &request, &staged).await {
-                Ok(hook_rejections) => rejected.extend(hook_rejections),
-                Err(refusal) => {
-                    discard_staged(&coordinator, repository, staged.ready);
-                    return FinishedPush::refused(&request, refusal);
-                }
+        let pointers = std::mem::take(&mut staged.lfs_pointers);
+        let checks = async {
+            lfs_pointers::check(&coordinator.database, repository, pointers).await?;
+            if let Some(context) = &mut hook_context {
+                rejected.extend(context.finish(&coordinator.agents, &request, &staged).await?);
             }
+            Ok(())
+        };
+        if let Err(refusal) = checks.await {
+            discard_staged(&coordinator, repository, staged.ready);
+            return FinishedPush::refused(&request, refusal);
         }
 
         let hook_context = hook_context.as_ref();
@@ -160,21 +170,4 @@ impl PushTask {
         let outcome = waiting::commit(&coordinator, repository, push, hook_context).await;
         FinishedPush::dequeued(&coordinator, &request, outcome)
     }
-}
-
-fn failed_upload(
-    coordinator: &PushCoordinator,
-    request: &ReceivePackRequest,
-    error: UploadError,
-) -> FinishedPush {
-    let refusal = match error {
-        UploadError::Rejected(reason) => return FinishedPush::invalid_pack(request, reason),
-        UploadError::NoQuorum(reason) => {
-            coordinator.metrics.quorum_missed();
-            Refusal::unavailable(reason)
-        }
-        UploadError::Overloaded(reason) => Refusal::overloaded(reason),
-        UploadError::ClientGone => Refusal::client_gone(),
-    };
-    FinishedPush::refused(request, refusal)
 }

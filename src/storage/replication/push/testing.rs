@@ -1,6 +1,6 @@
 //! A push coordinator in front of fake agents.
 
-use super::{PushContext, PushCoordinator, PushError, PushResult, PushSettings, receive_pack};
+use super::{PushContext, PushCoordinator, PushResult, PushSettings, receive_pack};
 use bytes::Bytes;
 use futures::StreamExt as _;
 use std::ops::Deref;
@@ -9,6 +9,7 @@ use std::time::Duration;
 use trued_db::Database;
 use trued_db::scratch::ScratchDatabase;
 use trued_model::client::Client;
+use trued_model::refusal::Refusal;
 use trued_model::rng::Rng;
 use trued_model::units::ByteSize;
 use trued_testkit::agent::push::client::{CAPABILITIES, lines, request};
@@ -60,7 +61,7 @@ pub fn coordinator(database: Database) -> PushCoordinator {
 }
 
 /// Sends `body` as a push to the test repository.
-pub async fn send(fleet: &TestFleet, body: Bytes) -> Result<PushResult, PushError> {
+pub async fn send(fleet: &TestFleet, body: Bytes) -> Result<PushResult, Refusal> {
     let context = PushContext {
         repository: fleet.repository.id,
         client: Client::new("p", [127, 0, 0, 1].into()),
@@ -70,7 +71,7 @@ pub async fn send(fleet: &TestFleet, body: Bytes) -> Result<PushResult, PushErro
 }
 
 /// Reads the whole report. Panics if the push returned an error instead.
-pub async fn read(result: Result<PushResult, PushError>) -> Vec<u8> {
+pub async fn read(result: Result<PushResult, Refusal>) -> Vec<u8> {
     let chunks: Vec<Bytes> = result.unwrap().report.map(Result::unwrap).collect().await;
     assert!(!chunks.concat().is_empty(), "the report must not be empty");
     chunks.concat()

@@ -1,7 +1,7 @@
 //! End-to-end push tests against a real database and in-memory agents.
 
 use super::testing::{TestFleet, fleet, push, read, send};
-use super::{PushContext, PushError, advertise, receive_pack, reject_unavailable};
+use super::{PushContext, advertise, receive_pack, reject_unavailable};
 use crate::push;
 use bytes::Bytes;
 use futures::StreamExt as _;
@@ -15,7 +15,10 @@ use trued_model::branch_rules::BranchRule;
 use trued_model::checksum::RefTarget;
 use trued_model::client::Client;
 use trued_model::push::RefListing;
+use trued_model::refusal::Refusal;
+use trued_model::refusal::RefusalKind;
 use trued_model::wire::push::RefCommand;
+use trued_model::write_gate::Permit;
 use trued_testkit::agent::push::client::{CAPABILITIES, change, create, lines, null_oid, request};
 use trued_testkit::agent::push::{name, oid};
 use trued_testkit::on_each_engine;
@@ -308,7 +311,7 @@ on_each_engine! {
         let error = advertise(&fleet.coordinator, fleet.repository.id, &Client::default(), 0)
             .await
             .unwrap_err();
-        let PushError::Overloaded(reason) = &error else { panic!("{error:?}") };
+        let Refusal { kind: RefusalKind::Overloaded, reason, .. } = &error else { panic!("{error:?}") };
         assert!(reason.contains(" s for the previous push: try again"), "{reason}");
     }
 
@@ -339,7 +342,7 @@ on_each_engine! {
         let symref = Some(RefTarget::Symbolic("refs/heads/main".to_owned()));
         let commands = vec![RefCommand { name: name("refs/heads/master"), old: None, new: symref }];
         let results =
-            crate::push::update_refs(&fleet.coordinator, fleet.repository.id, "", commands, true)
+            crate::push::update_refs(&fleet.coordinator, Permit::for_repair(fleet.repository.id), "", commands, true)
                 .await
                 .unwrap();
         assert_eq!(results, [(name("refs/heads/master"), None)]);
@@ -365,7 +368,7 @@ on_each_engine! {
         };
         assert_eq!(
             receive_pack(&fleet.coordinator, &context, broken).await.unwrap_err(),
-            PushError::Interrupted
+            Refusal::interrupted()
         );
         let large = vec![0_u8; (1 << 20) + 1];
         let text =
@@ -399,14 +402,14 @@ on_each_engine! {
         let fleet = fleet(scratch, 3).await;
         let coordinator = &fleet.coordinator;
         let id = fleet.repository.id;
-        push::set_head(coordinator, id, "", "refs/heads/none").await.unwrap();
+        push::set_head(coordinator, Permit::for_repair(id), "", "refs/heads/none").await.unwrap();
         let gone = RefCommand {
             name: name("refs/heads/main"),
             old: Some(RefTarget::Object(oid('a'))),
             new: None,
         };
         assert_eq!(
-            push::update_refs(coordinator, id, "", vec![gone], true).await.unwrap()[0].1,
+            push::update_refs(coordinator, Permit::for_repair(id), "", vec![gone], true).await.unwrap()[0].1,
             None
         );
         let populate = async |id| {
@@ -419,7 +422,7 @@ on_each_engine! {
             let head = RefTarget::Symbolic("refs/heads/main".to_owned());
             let refs = [(name("refs/heads/main"), RefTarget::Object(oid('b')))].into();
             let pack = futures::stream::iter(pieces).boxed();
-            let ended = push::populate(coordinator, id, "", RefListing { head, refs }, pack).await;
+            let ended = push::populate(coordinator, Permit::for_repair(id), "", RefListing { head, refs }, pack).await;
             (ended.unwrap_err().to_string(), read.load(Ordering::Relaxed))
         };
         let (reason, read) = populate(trued_model::id::RepositoryId(99)).await;
@@ -456,7 +459,7 @@ on_each_engine! {
         };
         assert_eq!(
             receive_pack(&fleet.coordinator, &context, broken).await.unwrap_err(),
-            PushError::Interrupted
+            Refusal::interrupted()
         );
         assert!(fleet.coordinator.tasks.finish(Duration::from_secs(20)).await);
         assert!(
@@ -469,7 +472,7 @@ on_each_engine! {
         assert_eq!(read(send(&fleet, Bytes::from_static(b"0000")).await).await, b"0000");
         for nonsense in ["", "xxxx", "0009hello0000", "0032"] {
             let error = send(&fleet, Bytes::from(nonsense)).await.unwrap_err();
-            assert!(matches!(error, PushError::Malformed(_)), "{nonsense}: {error:?}");
+            assert!(error.kind == RefusalKind::Invalid, "{nonsense}: {error:?}");
         }
         let context = PushContext {
             repository: trued_model::id::RepositoryId(99),
@@ -479,13 +482,13 @@ on_each_engine! {
         let body = futures::stream::iter([Ok(Bytes::from_static(b"0000"))]).boxed();
         assert_eq!(
             receive_pack(&fleet.coordinator, &context, body).await.unwrap_err(),
-            PushError::NotFound
+            Refusal::removed()
         );
         assert_eq!(
             advertise(&fleet.coordinator, context.repository, &Client::default(), 0)
                 .await
                 .unwrap_err(),
-            PushError::NotFound
+            Refusal::removed()
         );
         let text = advertise(&fleet.coordinator, fleet.repository.id, &Client::default(), 2)
             .await
@@ -499,7 +502,7 @@ on_each_engine! {
         let request_body =
             body(request(CAPABILITIES, &[create("refs/heads/x"), create("refs/heads/y")], b"PACK"));
         let text = read(
-            reject_unavailable(&fleet.coordinator, &Client::default(), crate::push::Refusal::unavailable("not now"), request_body)
+            reject_unavailable(&fleet.coordinator, &Client::default(), Refusal::unavailable("not now"), request_body)
                 .await,
         )
         .await;
@@ -508,7 +511,7 @@ on_each_engine! {
         let probe = reject_unavailable(
             &fleet.coordinator,
             &Client::default(),
-            crate::push::Refusal::unavailable("not now"),
+            Refusal::unavailable("not now"),
             body("0000".into()),
         )
         .await;

@@ -18,6 +18,7 @@ use trued_model::push::{RefListing, RefUpdateError, UndoError, UndoOrder, UndoPl
 use trued_model::wire::calls;
 use trued_model::wire::push::{RefCommand, RefSelection};
 use trued_model::wire::read::InspectRequest;
+use trued_model::write_gate::Permit;
 use trued_runtime::body::ByteStream;
 
 /// Returns whether each update from an old to a new object was forced. Makes one call to one
@@ -48,10 +49,10 @@ pub async fn find_forced(
 /// Reverts a push in one atomic update, and returns the changes.
 pub async fn undo(
     coordinator: &Arc<PushCoordinator>,
-    id: RepositoryId,
+    permit: Permit,
     order: UndoOrder,
 ) -> Result<UndoPlan, UndoError> {
-    let snapshot = read_snapshot(coordinator, id).await?;
+    let snapshot = read_snapshot(coordinator, permit.id()).await?;
     let client = Client::default();
     let selection = RefSelection::for_commands(&order.pushed);
     let current = snapshot.authoritative_refs(coordinator, &client, &selection).await;
@@ -72,7 +73,7 @@ pub async fn undo(
     } else {
         Some(fetch_pack(coordinator, &snapshot, source, &wanted, &current).await?)
     };
-    update_refs_with_pack(coordinator, id, &order.actor, plan.updates.clone(), pack).await?;
+    update_refs_with_pack(coordinator, permit, &order.actor, plan.updates.clone(), pack).await?;
     Ok(plan)
 }
 

@@ -35,6 +35,7 @@ use trued_model::client::Client;
 use trued_model::fleet::quorum;
 use trued_model::goal::GoalEvent;
 use trued_model::id::{FileserverId, RepositoryId};
+use trued_model::refusal::Refusal;
 use trued_model::wire::push::{
     Ancestry, IngestLimits, IngestRequest, IngestResult, IngestSizes, InlinePack, LIMIT_EXCEEDED,
     REPOSITORY_FULL, RefCommand, RefMove, RefName, SelectedRefs,
@@ -105,22 +106,12 @@ pub(super) struct StagedReplicas {
     /// What the replicas found for each move that they were asked about.
     pub(super) ancestry: BTreeMap<RefMove, Ancestry>,
     pub(super) has_objects: bool,
+    /// The path of each new LFS pointer that any replica has found, by its object's ID.
+    pub(super) lfs_pointers: BTreeMap<String, String>,
     /// The largest sizes that the replicas have measured.
     pub(super) sizes: IngestSizes,
     /// The repository's version before they did.
     pub(super) version: i64,
-}
-
-/// Why an upload did not reach a quorum.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum UploadError {
-    /// The objects are invalid. Contains git's message.
-    Rejected(String),
-    /// Too few replicas staged the objects. Contains a message for the client.
-    NoQuorum(String),
-    /// A limit, such as the client's share on a replica, is reached. Contains a message.
-    Overloaded(String),
-    ClientGone,
 }
 
 /// How replicas check the objects of a pack.
@@ -268,7 +259,7 @@ impl PackUpload {
         coordinator: &Arc<PushCoordinator>,
         started: Instant,
         disconnected: &CancellationToken,
-    ) -> Result<StagedReplicas, UploadError> {
+    ) -> Result<StagedReplicas, Refusal> {
         let mut results = Vec::new();
         let mut failed = Vec::new();
         let mut straggler_deadline = None;
@@ -289,7 +280,7 @@ impl PackUpload {
                 next = next => next,
                 () = disconnected.cancelled() => {
                     self.abort(coordinator);
-                    return Err(UploadError::ClientGone);
+                    return Err(Refusal::interrupted());
                 }
             };
             match next {
@@ -315,7 +306,7 @@ impl PackUpload {
         coordinator: &Arc<PushCoordinator>,
         mut results: Vec<(FileserverId, IngestResult)>,
         failed: &[(FileserverId, CallError)],
-    ) -> Result<StagedReplicas, UploadError> {
+    ) -> Result<StagedReplicas, Refusal> {
         let responded = |id| {
             results.iter().any(|(other, _)| *other == id)
                 || failed.iter().any(|(other, _)| *other == id)
@@ -341,6 +332,8 @@ impl PackUpload {
                 staged: largest.staged.max(result.sizes.staged),
             });
         let has_objects = results.iter().any(|(_, result)| result.objects > 0);
+        let lfs_pointers =
+            results.iter().flat_map(|(_, result)| result.lfs_pointers.clone()).collect();
         let staged = find_quorum(&self.participants, results, failed, self.needed).map(
             |AgreeingReplicas { ready, rejected_commands }| StagedReplicas {
                 ready,
@@ -350,6 +343,7 @@ impl PackUpload {
                 rejected_commands,
                 ancestry,
                 has_objects,
+                lfs_pointers,
                 sizes,
                 version: self.version,
             },
@@ -514,6 +508,7 @@ fn checked_request(
             max_repository_size: settings.max_repository_size,
         },
         moves: Vec::new(),
+        finds_lfs_pointers: settings.checks_lfs_pointers,
         pack: None,
     }
 }
@@ -754,15 +749,15 @@ fn find_quorum(
     results: Vec<(FileserverId, IngestResult)>,
     failed: &[(FileserverId, CallError)],
     needed: usize,
-) -> Result<AgreeingReplicas, UploadError> {
+) -> Result<AgreeingReplicas, Refusal> {
     if let Some(message) = failed.iter().find_map(|(_, error)| error.over_share_message()) {
-        return Err(UploadError::Overloaded(message.to_owned()));
+        return Err(Refusal::overloaded(message.to_owned()));
     }
     let rejected =
         failed.iter().filter_map(|(_, error)| rejection_message(error)).collect::<Vec<_>>();
     // Replicas differ in size, and the largest must not go out of sync for that.
     if let Some(message) = rejected.iter().find(|message| message.starts_with(REPOSITORY_FULL)) {
-        return Err(UploadError::Rejected((*message).to_owned()));
+        return Err(Refusal::invalid_pack(*message));
     }
 
     let received = results.len();
@@ -787,12 +782,12 @@ fn find_quorum(
     let busy_count = failed.iter().filter(|(_, error)| error.is_busy()).count();
     match rejected.first() {
         Some(message) if rejected.len() >= needed || received == 0 => {
-            Err(UploadError::Rejected((*message).to_owned()))
+            Err(Refusal::invalid_pack(*message))
         }
-        _ if busy_count > 0 && received + busy_count >= needed => Err(UploadError::Overloaded(
-            "the fileservers are busy (agent.max_concurrent_uploads); try again later".to_owned(),
+        _ if busy_count > 0 && received + busy_count >= needed => Err(Refusal::overloaded(
+            "the fileservers are busy (agent.max_concurrent_uploads); try again later",
         )),
-        _ => Err(UploadError::NoQuorum(format!(
+        _ => Err(Refusal::unavailable(format!(
             "{received} replicas received the objects, {needed} required: {}",
             quorum_advice(failed.iter().filter_map(|(_, error)| error.disk_fault()))
         ))),
@@ -851,6 +846,7 @@ mod tests {
         (
             FileserverId(id),
             IngestResult {
+                lfs_pointers: Vec::new(),
                 bytes: ByteSize::new(1),
                 objects: 1,
                 rejected: rejected_commands.collect(),
@@ -960,7 +956,7 @@ mod tests {
         ] {
             let failed = [2, 3].map(|id| (FileserverId(id), RpcError::new(code, "/srv").into()));
             let error = find_quorum(&participants(), vec![ready(1, &[])], &failed, 2).unwrap_err();
-            assert!(matches!(&error, UploadError::NoQuorum(text) if text.contains(expected)));
+            assert!(error.outcome() == "unavailable" && error.reason.contains(expected));
         }
     }
 
@@ -972,7 +968,7 @@ mod tests {
             let errors = codes.map(|code| RpcError::new(code, "no").into());
             let failed: Vec<_> = (1..).map(FileserverId).zip(errors).collect();
             let error = find_quorum(&participants(), Vec::new(), &failed, 2).unwrap_err();
-            assert_eq!(matches!(error, UploadError::Overloaded(_)), is_overload, "{codes:?}");
+            assert_eq!(error.outcome() == "overloaded", is_overload, "{codes:?}");
         }
     }
 
@@ -980,7 +976,7 @@ mod tests {
     fn share_reached_on_one_replica_rejects_the_push() {
         let failed = [(FileserverId(3), RpcError::new(RpcErrorCode::OverShare, "share").into())];
         let result = find_quorum(&participants(), vec![ready(1, &[]), ready(2, &[])], &failed, 2);
-        assert_eq!(result.err(), Some(UploadError::Overloaded("share".to_owned())));
+        assert_eq!(result.err(), Some(Refusal::overloaded("share")));
     }
 
     #[test]
@@ -988,7 +984,7 @@ mod tests {
         let error = RpcError::new(RpcErrorCode::Rejected, REPOSITORY_FULL);
         let failed = [(FileserverId(3), error.into())];
         let result = find_quorum(&participants(), vec![ready(1, &[]), ready(2, &[])], &failed, 2);
-        assert_eq!(result.err(), Some(UploadError::Rejected(REPOSITORY_FULL.to_owned())));
+        assert_eq!(result.err(), Some(Refusal::invalid_pack(REPOSITORY_FULL.to_owned())));
     }
 
     #[test]
@@ -1010,8 +1006,8 @@ mod tests {
             find_quorum(&participants(), vec![ready(2, &[]), ready(3, &[])], &[rejected(1)], 2);
         assert_eq!(entry.unwrap().ready.len(), 2);
         let two = find_quorum(&participants(), vec![ready(3, &[])], &[rejected(1), rejected(2)], 2);
-        assert_eq!(two.err(), Some(UploadError::Rejected("index-pack abnormal exit".to_owned())));
+        assert_eq!(two.err(), Some(Refusal::invalid_pack("index-pack abnormal exit")));
         let few = find_quorum(&participants(), vec![ready(3, &[])], &[rejected(1)], 2);
-        assert!(matches!(few.err(), Some(UploadError::NoQuorum(_))));
+        assert_eq!(few.unwrap_err().outcome(), "unavailable");
     }
 }

@@ -9,9 +9,7 @@ use super::batch::{QueueOutcome, QueueStep};
 use super::commands::ReceivePackRequest;
 use super::commit::CommitOutcome;
 use super::deadline::QueueDeadline;
-use super::outcome::{Refusal, RefusalKind};
 use super::policy::hook_context::HookContext;
-use super::policy::pre_receive::HookResult;
 use super::queue::{self, QueuedPush, SymrefTargets};
 use super::upload::discard_staged;
 use crate::push_recovery::RecoveryOutcome;
@@ -22,6 +20,8 @@ use trued_db::serving::pushes::{self, BlockingPush, barrier};
 use trued_model::Millis;
 use trued_model::goal::GoalEvent;
 use trued_model::id::RepositoryId;
+use trued_model::refusal::Refusal;
+use trued_model::refusal::RefusalKind;
 use trued_model::wire::push::RefCommand;
 
 /// Pause before a push that could not be opened is queued again.
@@ -72,7 +72,7 @@ pub(super) async fn commit(
 
     let outcome = loop {
         if push.disconnected.is_cancelled() {
-            break QueueOutcome::Refused(Refusal::client_gone());
+            break QueueOutcome::Refused(Refusal::interrupted());
         }
         if deadline.has_passed().await {
             break QueueOutcome::Refused(waiting_for.timed_out(deadline.waited()));
@@ -145,16 +145,12 @@ async fn check_symrefs(
 ) -> Result<(), Refusal> {
     if let Some(hook_context) = hook_context {
         let resolved = resolve_symrefs(&push.request, &targets);
-        match hook_context.run_hook(&coordinator.agents, &resolved, &push.staged).await {
-            HookResult::Accepted(rejections) => {
-                for (name, target) in &targets {
-                    if let Some(reason) = rejections.get(target) {
-                        push.rejected.insert(name.clone(), Refusal::forbidden(reason));
-                    }
-                }
+        let rejections =
+            hook_context.run_hook(&coordinator.agents, &resolved, &push.staged).await?;
+        for (name, target) in &targets {
+            if let Some(refusal) = rejections.get(target) {
+                push.rejected.insert(name.clone(), refusal.clone());
             }
-            HookResult::Unavailable(reason) => return Err(Refusal::unavailable(reason)),
-            HookResult::Rejected(reason) => return Err(Refusal::forbidden(reason)),
         }
     }
     push.hook_checked.get_or_insert_default().extend(targets);

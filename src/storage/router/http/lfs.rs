@@ -245,7 +245,8 @@ impl From<GitError> for LfsError {
             GitError::Forbidden(_) => StatusCode::FORBIDDEN,
             GitError::Overloaded(_) | GitError::Unavailable(_) => StatusCode::SERVICE_UNAVAILABLE,
             GitError::Failed(_) => StatusCode::INTERNAL_SERVER_ERROR,
-            _ => StatusCode::BAD_REQUEST,
+            GitError::Refused(ref refusal) => super::responses::refused(refusal).status(),
+            GitError::Renamed(_) | GitError::InvalidRequest(_) => StatusCode::BAD_REQUEST,
         };
         Self::new(status, error.to_string())
     }

@@ -8,7 +8,7 @@ use axum::response::{IntoResponse as _, Response};
 use futures::{StreamExt as _, TryStreamExt as _};
 use percent_encoding::utf8_percent_encode;
 use std::time::Duration;
-use trued_replication::push::PushError;
+use trued_model::refusal::{Refusal, RefusalKind};
 use trued_runtime::body::ByteStream;
 
 /// Content type of the advertisement that precedes a push.
@@ -69,22 +69,24 @@ pub(super) fn error(error: &GitError, uri: &Uri) -> Response {
         GitError::InvalidRequest(message) => bad_request(message),
         GitError::Overloaded(message) | GitError::Unavailable(message) => unavailable(message),
         GitError::Failed(message) => text(StatusCode::INTERNAL_SERVER_ERROR, message),
-        GitError::Push(error) => push_error(error),
+        GitError::Refused(refusal) => refused(refusal),
     }
 }
 
-/// Converts the error of a push or of its advertisement.
-pub fn push_error(error: &PushError) -> Response {
-    let mut response = uncacheable("text/plain; charset=utf-8", format!("{error}\n").into());
-    *response.status_mut() = match error {
-        PushError::NotFound => StatusCode::NOT_FOUND,
-        PushError::Interrupted | PushError::Malformed(_) => StatusCode::BAD_REQUEST,
-        PushError::TooSlow(_) => StatusCode::REQUEST_TIMEOUT,
-        PushError::TooLarge(_) => StatusCode::PAYLOAD_TOO_LARGE,
-        PushError::Overloaded(_) | PushError::Unavailable(_) => {
+/// Converts a [`GitError::Refused`].
+pub fn refused(refusal: &Refusal) -> Response {
+    let mut response = uncacheable("text/plain; charset=utf-8", format!("{refusal}\n").into());
+    *response.status_mut() = match refusal.kind {
+        RefusalKind::TooSlow => StatusCode::REQUEST_TIMEOUT,
+        RefusalKind::TooLarge => StatusCode::PAYLOAD_TOO_LARGE,
+        RefusalKind::Overloaded
+        | RefusalKind::Held
+        | RefusalKind::Unavailable
+        | RefusalKind::Unknown => {
             response.headers_mut().insert(header::RETRY_AFTER, RETRY_SECONDS);
             StatusCode::SERVICE_UNAVAILABLE
         }
+        _ => StatusCode::BAD_REQUEST,
     };
     response
 }
@@ -166,14 +168,13 @@ mod tests {
     #[tokio::test]
     async fn maps_push_errors_to_statuses() {
         for (error, status, text) in [
-            (PushError::NotFound, 404, "repository not found\n"),
-            (PushError::Interrupted, 400, "the push was interrupted\n"),
-            (PushError::Malformed("reason".into()), 400, "reason\n"),
-            (PushError::TooSlow("reason".into()), 408, "reason\n"),
-            (PushError::TooLarge("reason".into()), 413, "reason\n"),
-            (PushError::Unavailable("reason".into()), 503, "reason\n"),
+            (Refusal::interrupted(), 400, "the push was interrupted\n"),
+            (Refusal::new(RefusalKind::Invalid, "reason"), 400, "reason\n"),
+            (Refusal::new(RefusalKind::TooSlow, "reason"), 408, "reason\n"),
+            (Refusal::new(RefusalKind::TooLarge, "reason"), 413, "reason\n"),
+            (Refusal::new(RefusalKind::Unavailable, "reason"), 503, "reason\n"),
         ] {
-            let response = push_error(&error);
+            let response = refused(&error);
             assert_eq!(response.status(), status);
             assert_eq!(response.headers().contains_key(header::RETRY_AFTER), status == 503);
             assert_eq!(axum::body::to_bytes(response.into_body(), 1024).await.unwrap(), text);

@@ -55,7 +55,7 @@ impl Authorization {
         // Inner layers know only that the body failed.
         let result = next.oneshot(authorized).await;
         result.map_err(|rejection| match claim.lost.get() {
-            Some(lost) => Rejection::from(*lost),
+            Some(lost) => Rejection::from(lost.clone()),
             None => rejection,
         })
     }

@@ -121,7 +121,7 @@ impl ContentSession {
         let mut memory = self.account.empty();
         let mut buffer = Vec::new();
         let incomplete = |reason: &str| match claim.lost.get() {
-            Some(lost) => ContentError::from(*lost),
+            Some(lost) => ContentError::from(lost.clone()),
             None => GitError::InvalidRequest(format!("the request {reason}")).into(),
         };
         while let Some(block) = deadline.next(&mut body).await.map_err(|_| incomplete("stalled"))? {

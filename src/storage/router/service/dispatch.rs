@@ -2,9 +2,10 @@
 
 use std::sync::Arc;
 
+use trued_model::refusal::Refusal;
 use trued_model::request_counts::RequestKind;
 use trued_replication::creation::RepositoryCreator;
-use trued_replication::push::{PushCoordinator, Refusal};
+use trued_replication::push::PushCoordinator;
 use trued_replication::reads::ReadRouter;
 
 use super::authorization::AuthorizedRequest;

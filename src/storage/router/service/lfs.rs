@@ -4,20 +4,19 @@ mod objects;
 
 use axum::http::StatusCode;
 use futures::{StreamExt as _, TryStreamExt as _};
-use objects::{Availability, RepositoryObjects};
+use objects::{Availability, RepositoryObjects, permit};
 use percent_encoding::utf8_percent_encode;
 use serde_json::{Value, json};
 use std::sync::Arc;
 use std::time::Duration;
 use trued_db::DatabaseError;
 use trued_db::error::format_chain;
-use trued_db::serving::pushes;
 use trued_db::serving::routing::Route;
-use trued_db::storage::mirrors;
 use trued_model::Timestamp;
 use trued_model::client::Client;
 use trued_model::id::RepositoryId;
 use trued_model::request_counts::RequestKind;
+use trued_model::write_gate::Write;
 use trued_object_store::StoreError;
 use trued_object_store::lfs::LfsObject;
 use trued_replication::push::AccessCheck as _;
@@ -120,7 +119,7 @@ impl Dispatcher {
                 if access != Access::Read
                     && objects.iter().any(|(_, found)| matches!(found, Availability::Absent))
                 {
-                    stored.check_storage_limit().await?;
+                    permit(&self.creator.database, Write::Grow, route.id).await?;
                 }
                 let objects: Vec<Value> = objects.into_iter().map(entry).collect();
                 json!({ "transfer": "basic", "objects": objects })
@@ -132,10 +131,10 @@ impl Dispatcher {
             }
             LfsCall::Upload(object, body) => {
                 log_transfer(client, &route, "upload", object);
-                stored.check_upload(object, size_violation(lfs, &object)).await?;
+                let write = stored.check_upload(object, size_violation(lfs, &object)).await?;
                 let needed = lfs.store.url().upload_memory(object.size);
                 let _buffers = memory.reserve_within(client, needed, UPLOAD_MEMORY_TIMEOUT).await?;
-                stored.upload(object, body).await?;
+                stored.upload(write, object, body).await?;
                 json!({})
             }
         };
@@ -177,14 +176,7 @@ impl Dispatcher {
         match (route, access) {
             (Some(route), Access::Read) => Ok(route),
             (Some(route), Access::Write | Access::Admin) => {
-                let blockers = pushes::blockers(&self.creator.database, route.id).await;
-                let blockers = blockers.map_err(|error| database_error(route.id, &error))?;
-                if let Some(url) = &blockers.upstream {
-                    return Err(GitError::Forbidden(mirrors::refusal_message(url)));
-                }
-                if let Some(refusal) = blockers.recovery_refusal {
-                    return Err(GitError::Unavailable(refusal.to_owned()));
-                }
+                permit(&self.creator.database, Write::Update, route.id).await?;
                 Ok(route)
             }
             (None, Access::Write) if self.settings.auto_create => Ok(self.create(context).await?),
@@ -340,7 +332,7 @@ mod tests {
         let scratch = ScratchDatabase::create(None).await.unwrap();
         let db = scratch.database();
         trued_db::testing::query(db, "ALTER TABLE mirrors RENAME TO away").execute().await.unwrap();
-        let error = pushes::blockers(db, RepositoryId(1)).await.unwrap_err();
+        let error = trued_db::serving::pushes::blockers(db, RepositoryId(1)).await.unwrap_err();
         assert!(matches!(database_error(RepositoryId(1), &error), GitError::Failed(_)));
         scratch.close().await;
     }

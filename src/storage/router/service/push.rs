@@ -4,15 +4,16 @@ use std::sync::Arc;
 
 use trued_db::serving::routing::Route;
 use trued_model::id::RepositoryId;
-use trued_replication::creation::RepositoryCreator;
+use trued_model::refusal::Refusal;
+use trued_model::write_gate::{self, Actor, Conditions, Write};
 use trued_replication::push::{
-    AccessCheck as _, PushContext, Refusal, advertise, advertise_empty, receive_first_push,
-    receive_pack, reject_unavailable,
+    AccessCheck as _, PushContext, advertise, advertise_empty, receive_first_push, receive_pack,
+    reject_unavailable,
 };
 use trued_runtime::body::ByteStream;
 
 use super::authorization::RequestContext;
-use super::{Dispatcher, GitError, GitResponse, Rejection};
+use super::{Dispatcher, GitResponse, Rejection};
 use crate::authorize::{Access, AuthTarget};
 
 /// Error for pushes while reads are served from the route cache.
@@ -99,8 +100,9 @@ impl Dispatcher {
 
 /// Advertises a missing repository as empty.
 pub(super) fn advertise_first_push(context: &RequestContext) -> Result<GitResponse, Rejection> {
-    RepositoryCreator::validate_name(context.target.bare_name())
-        .map_err(|error| Rejection::uncounted(GitError::InvalidRequest(error.to_string())))?;
+    // The push asks again, with the conditions. Its report can explain a refusal better.
+    let name = context.target.bare_name().to_owned();
+    write_gate::decide(Write::Create, Actor::Client, name, &Conditions::default())?;
     Ok(GitResponse::buffered(advertise_empty(protocol_version(context))))
 }
 

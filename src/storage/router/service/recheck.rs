@@ -7,10 +7,10 @@ use std::sync::{Arc, OnceLock};
 
 use futures::future::BoxFuture;
 use trued_model::id::RepositoryId;
-use trued_replication::push::{AccessCheck, AccessError};
+use trued_model::refusal::Refusal;
+use trued_replication::push::{AccessCheck, access_revoked, authorizer_unavailable};
 use trued_runtime::body::{ByteStream, with_recheck};
 
-use super::{GitError, Rejection};
 use crate::authorize::{
     Access, Allowance, AuthDecision, AuthTarget, Authorizer, ClientCredentials,
 };
@@ -35,7 +35,7 @@ pub(super) struct AccessClaim {
     /// What the first check allowed. Set before the request is dispatched.
     pub(super) granted: OnceLock<Allowance>,
     /// Why the request's body was cut off, if it was.
-    pub(super) lost: OnceLock<AccessError>,
+    pub(super) lost: OnceLock<Refusal>,
 }
 
 impl AccessClaim {
@@ -63,18 +63,18 @@ impl AccessClaim {
         }
     }
 
-    pub(super) async fn recheck(&self, target: AuthTarget<'_>) -> Result<(), AccessError> {
+    pub(super) async fn recheck(&self, target: AuthTarget<'_>) -> Result<(), Refusal> {
         match self.decide(target).await {
             // The request's refs were checked against the first limit.
             AuthDecision::Allowed(Allowance { refs: Some(refs), .. })
                 if self.ref_limit() != Some(refs.as_slice()) =>
             {
-                Err(AccessError::Revoked)
+                Err(access_revoked())
             }
             AuthDecision::Allowed(_) => Ok(()),
-            AuthDecision::Unavailable => Err(AccessError::Unavailable),
+            AuthDecision::Unavailable => Err(authorizer_unavailable()),
             AuthDecision::Hidden | AuthDecision::ReadOnly | AuthDecision::Unauthenticated => {
-                Err(AccessError::Revoked)
+                Err(access_revoked())
             }
         }
     }
@@ -89,7 +89,7 @@ impl AccessClaim {
             let name = Arc::clone(&name);
             async move {
                 let result = claim.recheck(AuthTarget { name: &name, id }).await;
-                result.map_err(|error| io::Error::other(*claim.lost.get_or_init(|| error)))
+                result.map_err(|error| io::Error::other(claim.lost.get_or_init(|| error).clone()))
             }
         })
     }
@@ -100,22 +100,11 @@ impl AccessCheck for AccessClaim {
         &'a self,
         repository: RepositoryId,
         name: &'a str,
-    ) -> BoxFuture<'a, Result<(), AccessError>> {
+    ) -> BoxFuture<'a, Result<(), Refusal>> {
         Box::pin(self.recheck(AuthTarget { name, id: Some(repository) }))
     }
 
     fn ref_limit(&self) -> Option<&[String]> {
         self.granted.get()?.refs.as_deref()
-    }
-}
-
-impl From<AccessError> for Rejection {
-    fn from(error: AccessError) -> Self {
-        let message = error.to_string();
-        // The interrupted transfer has already been counted.
-        Self::uncounted(match error {
-            AccessError::Revoked => GitError::Forbidden(message),
-            AccessError::Unavailable => GitError::Unavailable(message),
-        })
     }
 }

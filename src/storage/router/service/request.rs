@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use axum::http::response::Parts;
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
+use trued_model::refusal::{Refusal, RefusalKind};
 use trued_model::wire::read::ReadService;
-use trued_replication::push::{PushError, Refusal, RefusalKind};
 use trued_runtime::body::ByteStream;
 use trued_runtime::memory::{Account, MemoryError};
 
@@ -139,7 +139,7 @@ pub enum GitError {
     Renamed(String),
     #[error("{0}")]
     InvalidRequest(String),
-    /// A limit is reached or a hold applies, and nothing has failed. The request may succeed later.
+    /// A limit is reached. The request may succeed later.
     #[error("{0}")]
     Overloaded(String),
     /// Something has failed. The request may succeed later.
@@ -148,39 +148,35 @@ pub enum GitError {
     /// An internal error that waiting does not resolve.
     #[error("{0}")]
     Failed(String),
-    /// A push or its advertisement failed.
+    /// A write is refused, for another reason than access.
     #[error(transparent)]
-    Push(#[from] PushError),
+    Refused(Refusal),
 }
 
 impl GitError {
     /// Returns the `outcome` label of a request that ends with this error.
     pub(super) const fn outcome(&self) -> &'static str {
         match self {
-            Self::Overloaded(_) | Self::Push(PushError::Overloaded(_)) => "overloaded",
-            Self::Unavailable(_) | Self::Failed(_) | Self::Push(PushError::Unavailable(_)) => {
-                "unavailable"
-            }
+            Self::Overloaded(_) => "overloaded",
+            Self::Unavailable(_) | Self::Failed(_) => "unavailable",
+            Self::Refused(refusal) => refusal.outcome(),
             Self::Unauthenticated
             | Self::NotFound
             | Self::Forbidden(_)
             | Self::Renamed(_)
-            | Self::InvalidRequest(_)
-            | Self::Push(_) => "refused",
+            | Self::InvalidRequest(_) => "refused",
         }
     }
 }
 
 impl From<Refusal> for GitError {
-    fn from(Refusal { kind, reason, .. }: Refusal) -> Self {
-        match kind {
+    fn from(refusal: Refusal) -> Self {
+        match refusal.kind {
             RefusalKind::Removed => Self::NotFound,
-            RefusalKind::Stale | RefusalKind::NotFastForward | RefusalKind::Invalid => {
-                Self::InvalidRequest(reason)
+            RefusalKind::Forbidden | RefusalKind::NeedsAdmin | RefusalKind::OverLimit => {
+                Self::Forbidden(refusal.reason)
             }
-            RefusalKind::Forbidden => Self::Forbidden(reason),
-            RefusalKind::Overloaded | RefusalKind::Held => Self::Overloaded(reason),
-            RefusalKind::Unavailable | RefusalKind::Unknown => Self::Unavailable(reason),
+            _ => Self::Refused(refusal),
         }
     }
 }

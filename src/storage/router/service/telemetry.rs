@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use tower::ServiceExt as _;
 use tracing::Instrument as _;
+use trued_model::refusal::Refusal;
 use trued_replication::metrics::PushMetrics;
-use trued_replication::push::PushError;
 use trued_replication::request_tally::Circumstances;
 use trued_runtime::fair_share::LimitReached;
 use trued_runtime::memory::MemoryError;
@@ -57,10 +57,10 @@ impl From<MemoryError> for Rejection {
     }
 }
 
-impl From<PushError> for Rejection {
-    /// The push coordinator counts its own errors.
-    fn from(error: PushError) -> Self {
-        Self::uncounted(GitError::Push(error))
+impl From<Refusal> for Rejection {
+    /// The push coordinator counts its own refusals, and an interrupted transfer was counted too.
+    fn from(refusal: Refusal) -> Self {
+        Self::uncounted(refusal.into())
     }
 }
 

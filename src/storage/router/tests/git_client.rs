@@ -21,7 +21,7 @@ use trued_testkit::{on_each_engine, secs};
 async fn info(State(coordinator): State<Arc<PushCoordinator>>) -> Response {
     match advertise(&coordinator, ID, &Client::default(), 0).await {
         Ok(refs) => ([("content-type", responses::PUSH_ADVERTISEMENT_TYPE)], refs).into_response(),
-        Err(error) => responses::push_error(&error),
+        Err(error) => responses::refused(&error),
     }
 }
 
@@ -36,7 +36,7 @@ async fn receive(State(coordinator): State<Arc<PushCoordinator>>, request: Reque
     };
     match receive_pack(&coordinator, &context, stream).await {
         Ok(result) => responses::streamed(responses::PUSH_RESULT_TYPE, result.report),
-        Err(error) => responses::push_error(&error),
+        Err(error) => responses::refused(&error),
     }
 }
 

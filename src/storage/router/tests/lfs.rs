@@ -9,6 +9,7 @@ use trued_db::storage::mirrors::{self, MirrorSettings};
 use trued_model::lfs::LfsState;
 use trued_model::mirror::RefPatterns;
 use trued_model::token::TokenKind;
+use trued_model::write_gate::Permit;
 use trued_object_store::lfs::{LfsObject, LfsStore};
 use trued_object_store::{Digest, Store, StoreUrl};
 use trued_runtime::clock::{self, DatabaseClock};
@@ -295,7 +296,7 @@ async fn authorizes_like_git_and_separates_repositories() {
     let upload = entry(lfs.batch("other", &owner, "upload", stored)).await;
     assert!(upload["actions"]["upload"].is_object(), "{upload}");
 
-    repositories::rename(db, IT, "team/new").await.unwrap();
+    repositories::rename(db, IT, &Permit::for_repair("team/new".to_owned())).await.unwrap();
     let renamed = entry(lfs.batch("team/it.git", reader, "download", stored)).await;
     assert_eq!(send(follow(&renamed, "download")).await, (200, CONTENT.into()));
 
@@ -539,4 +540,32 @@ async fn empty_or_refused_request_creates_no_repository() {
     let (_, refusal) = send(batch(&"x".repeat(101))).await;
     assert!(refusal.contains("lfs.max_object_size"), "{refusal}");
     lfs.router.close().await;
+}
+
+#[tokio::test]
+async fn upload_that_began_before_a_limit_tripped_is_refused() {
+    let fixture = LfsFixture::start(None, settings()).await;
+    let db = fixture.router.scratch.database().clone();
+    let upload = entry(fixture.batch("team/it", &fixture.writer, "upload", object(CONTENT))).await;
+    let (start, end) = CONTENT.split_at(5);
+    let end = async move {
+        // Long enough for the router to allow the upload, and for that decision to expire.
+        tokio::time::sleep(secs(2)).await;
+        for sql in [
+            r"INSERT INTO goal_states (goal, digest, completed_digest, limits_storage, state)
+              VALUES ('fit', 'd', 'd', TRUE, 'unmet')",
+            r"INSERT INTO findings (goal, subject, priority_class, priority, hints, evidence,
+                                    opened_at, opened_evaluation, state, next_at)
+              VALUES ('fit', 'owner:team', 0, 1, '{}', '{}', 1, 1, 'waiting', 1)",
+        ] {
+            trued_db::testing::query(&db, sql).execute().await.unwrap();
+        }
+        end
+    };
+    let body = futures::stream::iter([start]).chain(futures::stream::once(end));
+    let body = reqwest::Body::wrap_stream(body.map(Ok::<_, std::io::Error>));
+    let request = follow(&upload, "upload").header("content-length", CONTENT.len());
+    let (status, text) = send(request.body(body)).await;
+    assert!(status == 403 && text.contains("storage limit reached"), "{status} {text}");
+    assert_eq!(fixture.store.size(IT, &object(CONTENT).oid).await.unwrap(), None);
 }

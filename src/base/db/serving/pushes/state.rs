@@ -5,10 +5,8 @@ use std::time::Duration;
 use trued_model::fleet::Repository;
 use trued_model::grant::Endpoint;
 use trued_model::id::RepositoryId;
-use trued_model::record::UNRECORDED_REFUSAL;
-use trued_model::recovery_hold::{READ_ONLY_MESSAGE, RecoveryHold};
 use trued_model::sql::{AgentKeys, EngineRow};
-use trued_model::storage_limit::GrowthRefusal;
+use trued_model::write_gate::Conditions;
 use trued_model::{MAX_LEASE_DURATION, Millis, Timestamp};
 
 use super::{PushReplica, barrier, turn};
@@ -71,15 +69,11 @@ pub struct PushBlockers {
     pub open_push: Option<BlockingPush>,
     /// The router that has reserved the next push, if any. See [`turn`].
     pub next_router: Option<String>,
-    /// The upstream URL if the repository is a mirror, which only the server may update.
-    pub upstream: Option<String>,
-    /// Set while a storage limit refuses the pushes that add objects or refs.
-    pub growth_refusal: Option<GrowthRefusal>,
+    /// For the write gate. Branch rules are not read.
+    pub conditions: Conditions,
     /// Whether a replica has pushes that the database lacks. The replicas that match the database
     /// are then stale, and must not be read.
     pub is_database_behind: bool,
-    /// Why it is read-only until the fleet's policy or its own record is recovered.
-    pub recovery_refusal: Option<&'static str>,
 }
 
 /// An active write lock, which rejects pushes.
@@ -159,23 +153,21 @@ fn blockers_from_row(row: &impl EngineRow) -> sqlx::Result<PushBlockers> {
     // A barrier or reservation beyond its lifetime predates a backward clock step and is ignored.
     let paused = !barrier_left.is_zero() && barrier_left < 2 * barrier::LIFETIME;
     let is_reserved = !turn_left.is_zero() && turn_left <= turn::LIFETIME;
-    let growth_refusal: Option<String> = row.read("growth_refusal")?;
-    let hold: Option<RecoveryHold> = row.read("recovery_hold")?;
-    let record_version: i64 = row.read("record_version")?;
-    let recovery_refusal = if hold == Some(RecoveryHold::Policy) {
-        Some(READ_ONLY_MESSAGE)
-    } else {
-        (record_version == 0).then_some(UNRECORDED_REFUSAL)
+    let conditions = Conditions {
+        hold: row.read("recovery_hold")?,
+        is_unrecorded: row.read::<i64>("record_version")? == 0,
+        is_removed: row.read::<Option<Timestamp>>("removed_at")?.is_some(),
+        upstream: row.read("upstream")?,
+        storage_limit: row.read("growth_refusal")?,
+        is_protected: false,
     };
     Ok(PushBlockers {
         lock: (!lock.remaining.is_zero()).then_some(lock),
         paused,
         open_push: open_push_from_row(row)?,
         next_router: row.read::<Option<String>>("next_router")?.filter(|_| is_reserved),
-        upstream: row.read("upstream")?,
-        growth_refusal: growth_refusal.as_deref().map(GrowthRefusal::new),
+        conditions,
         is_database_behind: row.read("is_database_behind")?,
-        recovery_refusal,
     })
 }
 

@@ -17,6 +17,7 @@ use trued_model::checksum::Checksum;
 use trued_model::fleet::Repository;
 use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::placement::NewRepository;
+use trued_model::write_gate::Permit;
 
 use super::import::{self, Import, allocate_id, import_not_found};
 use super::{check_replication_factor, ensure_name_available};
@@ -208,7 +209,7 @@ pub struct ForkReplica {
 #[derive(Debug, Clone, Copy)]
 pub struct WrittenFork<'a> {
     pub id: RepositoryId,
-    pub name: &'a str,
+    pub permit: &'a Permit<String>,
     pub source: RepositoryId,
     /// The version of the source that the refs were read at.
     pub source_version: i64,
@@ -270,7 +271,7 @@ async fn try_finish(db: &dyn Transactional, fork: &WrittenFork<'_>) -> Result<Fo
         .fetch_optional()
         .await?;
     let plan = plan.ok_or_else(|| import_not_found(fork.id))?;
-    let plan = Import { name: fork.name.to_owned(), ..plan };
+    let plan = Import { name: fork.permit.name().to_owned(), ..plan };
     if !is_name_available(&mut tx, &plan.name).await? {
         return Ok(ForkOutcome::NameTaken);
     }

@@ -15,6 +15,7 @@ use trued_model::labels::{LabelChange, Labels};
 use trued_model::placement::NewRepository;
 use trued_model::record::RepositoryRecord;
 use trued_model::sql::EngineRow;
+use trued_model::write_gate::Permit;
 
 use super::check_replication_factor;
 use crate::engine::transaction::{Transactional, Tx, retry_conflicts};
@@ -75,7 +76,7 @@ pub async fn plan_import(
         preferred: std::collections::BTreeSet::new(),
         shared_bytes: ByteSize::ZERO,
     };
-    begin_import(db, &repository, fileservers, None).await
+    begin_import(db, &Permit::for_repair(name.to_owned()), &repository, fileservers, None).await
 }
 
 /// Records and returns an import with a new ID. If an import of this name is in progress, returns
@@ -87,12 +88,13 @@ pub async fn plan_import(
 /// Fails if a repository has this name or the replication factor is out of range.
 pub async fn begin_import(
     db: &Database,
+    permit: &Permit<String>,
     repository: &NewRepository,
     fileservers: &[FileserverId],
     former_id: Option<RepositoryId>,
 ) -> Result<Import> {
     let NewRepository { object_format, replication_factor, bytes, .. } = *repository;
-    let name = repository.name.as_str();
+    let name = permit.name();
     check_replication_factor(replication_factor)?;
     let mut tx = Tx::begin(db).await?;
 

@@ -210,12 +210,12 @@ impl Undo<'_> {
         let updates = combined.net_updates();
         let invert = |RefCommand { name, old, new }| RefCommand { name, old: new, new: old };
         let reverts: Vec<_> = updates.iter().cloned().map(invert).collect();
-        protected_refs::check_updates(admin, operator, repository, &reverts).await?;
+        let permit = protected_refs::permit_updates(admin, operator, repository, &reverts).await?;
 
         let actor = operator.name.clone();
         let order = UndoOrder { actor, pushed: updates, skip_moved, dry_run };
         let pushed_at = pushes.last().map(|oldest| oldest.opened_at).unwrap_or_default();
-        let result = match admin.storage.undo(repository.id, order).await {
+        let result = match admin.storage.undo(permit, order).await {
             Err(UndoError::ObjectsGone(names))
                 if attempts::was_restored(&admin.db, repository.id, pushed_at).await? =>
             {

@@ -13,6 +13,7 @@ use trued_model::circuit_breaker::{BreakerObservation, PARTITIONED};
 use trued_model::id::RepositoryId;
 use trued_model::step::Step;
 use trued_model::wire::push::{RefCommand, RefName};
+use trued_model::write_gate::Permit;
 use trued_model::{ByteSize, Millis, Timestamp};
 
 const REASON: &str = "because";
@@ -131,7 +132,7 @@ pub(super) async fn record_push(fixture: &ApiFixture, repository: RepositoryId) 
         new: Some(RefTarget::Object("1".repeat(40))),
     };
     let request = OpenPushRequest {
-        repository,
+        permit: Permit::for_repair(repository),
         router: "r",
         base_version: row.version,
         push: PushEntry { pusher: "ann", commands: &[created] },
@@ -170,7 +171,7 @@ async fn change_repositories(checker: &mut AuditChecker) {
     let oid = "a".repeat(64);
     trued_db::storage::lfs::record_stored(
         &checker.fixture.api.admin.db,
-        id,
+        Permit::for_repair(id),
         &oid,
         ByteSize::new(1),
     )

@@ -3,6 +3,7 @@
 use trued_db::scratch::ScratchDatabase;
 use trued_db::topology::fileservers;
 use trued_model::step::Step;
+use trued_model::write_gate::Permit;
 use trued_planner::testing::{replica_finding, under_replicated};
 
 use super::*;
@@ -162,9 +163,13 @@ async fn failed_strict_rule_allows_what_it_last_allowed_until_a_rename() {
         assert_eq!(result.error.is_some(), condition == FAILING);
         assert_eq!(*result.forbidden, BTreeSet::from([FileserverId(2)]));
     }
-    trued_db::storage::repositories::rename(fixture.fleet.db(), RepositoryId(1), "eu/one")
-        .await
-        .unwrap();
+    trued_db::storage::repositories::rename(
+        fixture.fleet.db(),
+        RepositoryId(1),
+        &Permit::for_repair("eu/one".to_owned()),
+    )
+    .await
+    .unwrap();
     assert_eq!(fixture.recorded().await.forbidden.len(), 3);
 }
 
@@ -174,7 +179,13 @@ async fn cached_result_is_not_recorded_again_after_a_rename() {
     let id = RepositoryId(1);
     fixture.activate("repair", "repository = 'eu/one'").await;
     fixture.recorded().await;
-    trued_db::storage::repositories::rename(fixture.fleet.db(), id, "eu/one").await.unwrap();
+    trued_db::storage::repositories::rename(
+        fixture.fleet.db(),
+        id,
+        &Permit::for_repair("eu/one".to_owned()),
+    )
+    .await
+    .unwrap();
     assert!(fixture.recorded().await.forbidden.is_empty(), "the result should be cached");
     assert!(restrictions::last_known(fixture.fleet.db(), "rule", &[id]).await.unwrap().is_empty());
 }

@@ -15,6 +15,8 @@ use trued_model::checksum::Checksum;
 use trued_model::client::Client;
 use trued_model::id::RepositoryId;
 use trued_model::placement::NewRepository;
+use trued_model::refusal::Refusal;
+use trued_model::write_gate::Permit;
 use trued_object_store::lfs::{LfsListing, LfsStore};
 use trued_runtime::memory::MemoryBudget;
 
@@ -27,6 +29,7 @@ use crate::creation::{CreateError, Creation, RepositoryCreator};
 pub struct ForkAdoption<'a> {
     /// Has the name that the fork gets.
     pub plan: Import,
+    pub permit: Permit<String>,
     pub source: RepositoryId,
     pub source_version: i64,
     pub checksum: Checksum,
@@ -44,7 +47,8 @@ impl RepositoryCreator {
         store: Option<&LfsStore>,
         adoption: ForkAdoption<'_>,
     ) -> Result<ForkOutcome, ForkError> {
-        let ForkAdoption { plan, source, source_version, checksum, replicas, event } = adoption;
+        let ForkAdoption { plan, permit, source, source_version, checksum, replicas, event } =
+            adoption;
         let db = &self.database;
         let id = plan.id;
         let fleet = fileservers::all(db).await?;
@@ -65,7 +69,7 @@ impl RepositoryCreator {
 
         let written = WrittenFork {
             id,
-            name: &plan.name,
+            permit: &permit,
             source,
             source_version,
             branch: "",
@@ -96,7 +100,7 @@ impl RepositoryCreator {
     ) -> Result<bool, ForkError> {
         let Some(store) = store else { return Ok(false) };
         for object in objects {
-            let oid = object.oid.parse().map_err(ForkError::Unavailable)?;
+            let oid = object.oid.parse().map_err(Refusal::unavailable)?;
             let record = lfs::find(&self.database, source, vec![object.oid.clone()]).await?.pop();
             if record.is_some_and(|record| record.state.is_purged())
                 || store.is_purged(source, &oid).await?

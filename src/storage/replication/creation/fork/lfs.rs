@@ -9,6 +9,7 @@ use trued_model::client::Client;
 use trued_model::fleet::Fileserver;
 use trued_model::id::RepositoryId;
 use trued_model::lfs::LfsState;
+use trued_model::refusal::Refusal;
 use trued_model::wire::calls;
 use trued_object_store::StoreError;
 use trued_object_store::lfs::{LfsListing, LfsObject, LfsOid, LfsStore};
@@ -37,7 +38,7 @@ pub(super) struct CopiedObjects {
 impl From<StoreError> for ForkError {
     fn from(error: StoreError) -> Self {
         tracing::warn!(%error, "cannot copy an LFS object for a fork");
-        Self::Unavailable("the LFS objects cannot be copied: try again".to_owned())
+        Refusal::unavailable("the LFS objects cannot be copied: try again").into()
     }
 }
 
@@ -85,9 +86,9 @@ impl LfsCopy<'_> {
                 }
             }
             if oids.len() > MAX_OBJECTS {
-                return Err(ForkError::Invalid(format!(
+                return Err(ForkError::Refused(Refusal::invalid(format!(
                     "cannot fork a repository with more than {MAX_OBJECTS} LFS objects"
-                )));
+                ))));
             }
         }
     }
@@ -115,7 +116,9 @@ impl LfsCopy<'_> {
                 }
             }
         }
-        Err(ForkError::Unavailable("cannot find the fork's LFS objects: try again".to_owned()))
+        Err(ForkError::Refused(Refusal::unavailable(
+            "cannot find the fork's LFS objects: try again",
+        )))
     }
 
     /// Returns the ID again, or `None` if the store shows a purge that the database has forgotten.
@@ -123,9 +126,9 @@ impl LfsCopy<'_> {
         let source = self.source;
         let store = self.store.ok_or_else(|| {
             let reason = "the source has LFS objects, but lfs.url is not set: tell an operator";
-            ForkError::Unavailable(reason.to_owned())
+            ForkError::Refused(Refusal::unavailable(reason.to_owned()))
         })?;
-        let oid: LfsOid = text.parse().map_err(ForkError::Unavailable)?;
+        let oid: LfsOid = text.parse().map_err(Refusal::unavailable)?;
         if self.existing.purged.contains(&oid) || store.is_purged(source, &oid).await? {
             return Ok(None);
         }

@@ -8,6 +8,7 @@ use trued_model::hidden_refs::HiddenRefs;
 use trued_model::id::RepositoryId;
 use trued_model::push::{HEAD, INITIAL_HEAD, RefListing};
 use trued_model::refname::is_valid_ref;
+use trued_model::refusal::Refusal;
 use trued_model::wire::push::{RefName, RefSelection};
 
 use super::ForkError;
@@ -50,7 +51,7 @@ pub(super) fn select(
         let (name, target) =
             resolved(&branch_ref(branch, hidden)?).ok_or(ForkError::NoSuchBranch)?;
         let head = symbolic(&name).ok_or_else(|| {
-            ForkError::Invalid("the name of a default branch must be valid UTF-8".to_owned())
+            ForkError::Refused(Refusal::invalid("the name of a default branch must be valid UTF-8"))
         })?;
         return Ok(RefListing { head, refs: BTreeMap::from([(name, target)]) });
     }

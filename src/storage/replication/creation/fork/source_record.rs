@@ -11,6 +11,7 @@ use trued_db::storage::records::{self, outbox};
 use trued_db::storage::repositories;
 use trued_model::fleet::{Fileserver, Health, ReplicaState};
 use trued_model::id::RepositoryId;
+use trued_model::refusal::Refusal;
 
 use super::{ForkError, RepositoryCreator};
 use crate::record_claims;
@@ -70,7 +71,7 @@ pub(super) async fn check(
     } else {
         return Ok(());
     };
-    Err(ForkError::Unavailable(format!(
+    Err(ForkError::Refused(Refusal::unavailable(format!(
         "{problem}: try again; if this lasts, `trued status` tells an admin what to run"
-    )))
+    ))))
 }

@@ -18,6 +18,7 @@ use trued_model::branch_rules::BranchRule;
 use trued_model::fleet::{Fileserver, ObjectFormat};
 use trued_model::placement::{Placement, RuleResult, RuleResultsFuture, Selection};
 use trued_model::wire::{ForkResponse, ImportResponse, PackResponse, PackStats, RpcErrorCode};
+use trued_model::write_gate::Permit;
 use trued_object_store::lfs::LfsObject;
 use trued_object_store::{Digest, Store, StoreUrl};
 use trued_runtime::http::TrustedRoots;
@@ -69,11 +70,11 @@ fn routes(refusal: Option<RpcErrorCode>) -> axum::Router {
 
 /// A Git client, with the result of its last check.
 #[derive(Debug)]
-struct GitClient(Result<(), AccessError>);
+struct GitClient(Result<(), Refusal>);
 
 impl ForkAccessCheck for GitClient {
-    fn verify(&self) -> BoxFuture<'_, Result<(), AccessError>> {
-        Box::pin(ready(self.0))
+    fn verify(&self) -> BoxFuture<'_, Result<(), Refusal>> {
+        Box::pin(ready(self.0.clone()))
     }
 }
 
@@ -136,7 +137,7 @@ impl Fixture {
         assert_eq!(self.count("SELECT count(*) FROM imports").await, 0);
         assert_eq!(self.count("SELECT count(*) FROM repositories").await, 1);
         match result {
-            Err(ForkError::Forbidden(reason)) => reason,
+            Err(ForkError::Refused(Refusal { kind: RefusalKind::Forbidden, reason, .. })) => reason,
             other => panic!("{other:?}"),
         }
     }
@@ -156,6 +157,7 @@ impl Fixture {
 
     fn options(&self) -> ForkOptions<'_> {
         ForkOptions {
+            actor: Actor::Client,
             source: self.source,
             name: "fork",
             branch: None,
@@ -227,12 +229,20 @@ async fn only_the_lfs_objects_that_the_history_refers_to_come_along() {
         let Digest { sha256: oid, size } = Digest::of(content);
         let body = Box::pin(futures::stream::iter([Ok(Bytes::from_static(content))]));
         store.upload(fixture.source, &LfsObject { oid, size }, body).await.unwrap();
-        trued_db::storage::lfs::record_stored(db, fixture.source, &oid.to_string(), size)
-            .await
-            .unwrap();
+        trued_db::storage::lfs::record_stored(
+            db,
+            Permit::for_repair(fixture.source),
+            &oid.to_string(),
+            size,
+        )
+        .await
+        .unwrap();
     }
 
-    assert!(matches!(fixture.fork(None).await, Err(ForkError::Unavailable(_))));
+    assert!(matches!(
+        fixture.fork(None).await,
+        Err(ForkError::Refused(Refusal { kind: RefusalKind::Unavailable, .. }))
+    ));
     let id = fixture.fork(Some(&store)).await.unwrap();
     let Digest { sha256, size } = Digest::of(REACHED);
     assert_eq!(store.directory(id).list().await.unwrap().sizes, [(sha256, size)].into());
@@ -261,14 +271,14 @@ async fn a_client_cannot_fork_refs_that_the_rules_would_not_let_it_push() {
 #[tokio::test]
 async fn forks_that_fail_their_last_check_count_towards_the_creation_limit() {
     for (is_charged, last_check, expected) in [
-        (true, AccessError::Revoked, 2),
-        (false, AccessError::Revoked, 2),
-        (false, AccessError::Unavailable, 4),
+        (true, crate::push::access_revoked(), 2),
+        (false, crate::push::access_revoked(), 2),
+        (false, crate::push::authorizer_unavailable(), 4),
     ] {
         let mut fixture = Fixture::new(3, None).await;
         fixture.creator.quota = CreationQuota::new(2);
         for _ in 0..4 {
-            let client = Arc::new(GitClient(Err(last_check)));
+            let client = Arc::new(GitClient(Err(last_check.clone())));
             let options =
                 ForkOptions { is_charged, access_check: Some(client), ..fixture.options() };
             fixture.creator.fork(&fixture.coordinator, options).await.unwrap_err();
@@ -311,7 +321,10 @@ async fn the_hook_checks_the_refs_of_a_client_as_one_push() {
 
     assert_eq!(fixture.refusal("ann", None).await, "the fork cannot have refs/heads/topic: frozen");
     assert_eq!(fixture.refusal("eve", None).await, "no forks");
-    assert!(matches!(fixture.fork_as_client("joe", None).await, Err(ForkError::Unavailable(_))));
+    assert!(matches!(
+        fixture.fork_as_client("joe", None).await,
+        Err(ForkError::Refused(Refusal { kind: RefusalKind::Unavailable, .. }))
+    ));
     fixture.fork_as_client("bob", None).await.unwrap();
 
     let id = fixture.count("SELECT id FROM repositories WHERE name = 'fork'").await;

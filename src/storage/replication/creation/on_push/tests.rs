@@ -21,6 +21,7 @@ use trued_model::labels::LabelChange;
 use trued_model::placement::{Placement, RuleResult, RuleResultsFuture, Selection};
 use trued_model::push::RefListing;
 use trued_model::wire::{ImportResponse, RpcError, RpcErrorCode};
+use trued_model::write_gate::Permit;
 use trued_testkit::agent::push::checksum_key;
 use trued_testkit::agent::start_fileserver;
 use trued_testkit::placement::FirstAvailable;
@@ -133,7 +134,7 @@ async fn one_of_two_racing_requests_creates_the_repository() {
 
     let charged = CreateRequest { name: "a/c", is_charged: true, ..request };
     assert!(matches!(creator.create_new(charged).await, Err(CreateError::QuotaExceeded(0))));
-    assert!(matches!(creator.create("api/x", "p").await, Err(CreateError::Reserved(_))));
+    assert!(matches!(creator.create("api/x", "p").await, Err(CreateError::Refused(_))));
 }
 
 #[tokio::test]
@@ -284,7 +285,17 @@ async fn resumed_import_keeps_its_labels_and_leaves_forbidden_fileservers() {
             preferred: BTreeSet::new(),
             shared_bytes: ByteSize::ZERO,
         };
-        let id = repositories::begin_import(db, &repository, &ids[..3], None).await.unwrap().id.0;
+        let id = repositories::begin_import(
+            db,
+            &Permit::for_repair(name.to_owned()),
+            &repository,
+            &ids[..3],
+            None,
+        )
+        .await
+        .unwrap()
+        .id
+        .0;
         ruled_creator(db, rule(is_strict, &ids[..2])).create(name, "p").await.unwrap();
         assert_eq!(holders(db, name).await, ids[2..]);
         let stored = labels::of(db, LabelOwner::Repository, vec![id]).await.unwrap();

@@ -1,14 +1,14 @@
 //! Runs the pre-receive hook before the upload of a push, or once its objects are staged.
 
 use super::Rejections;
-use super::pre_receive::{HookResult, PreReceiveHook};
+use super::pre_receive::PreReceiveHook;
 use crate::push::commands::ReceivePackRequest;
-use crate::push::outcome::Refusal;
 use crate::push::upload::StagedReplicas;
 use std::time::Duration;
 use tokio::task::JoinSet;
 use tracing::Instrument as _;
 use trued_model::fleet::Repository;
+use trued_model::refusal::Refusal;
 use trued_rpc::AgentClient;
 
 /// Extra lifetime of the hook's grant to read objects, to allow for clock skew.
@@ -23,7 +23,7 @@ pub(in crate::push) struct HookContext {
     pub(in crate::push) repository: Repository,
     pub(in crate::push) pusher: String,
     /// The run that started before the upload, until its result is taken.
-    early_run: JoinSet<HookResult>,
+    early_run: JoinSet<Result<Rejections, Refusal>>,
 }
 
 impl HookContext {
@@ -57,7 +57,7 @@ impl HookContext {
     async fn join_early_run(&mut self) -> Result<Rejections, Refusal> {
         match self.early_run.join_next().await {
             None => Ok(Rejections::new()),
-            Some(Ok(result)) => result.into_rejections(),
+            Some(Ok(result)) => result,
             Some(Err(error)) => {
                 tracing::error!(%error, "pre-receive hook task failed");
                 Err(Refusal::unavailable("cannot run the pre-receive hook: try again"))
@@ -76,7 +76,7 @@ impl HookContext {
         if !self.hook.needs_objects {
             return self.join_early_run().await;
         }
-        self.run_hook(agents, request, staged).await.into_rejections()
+        self.run_hook(agents, request, staged).await
     }
 
     /// Runs the hook. If it needs objects, it gets access to those staged on one replica.
@@ -85,7 +85,7 @@ impl HookContext {
         agents: &AgentClient,
         request: &ReceivePackRequest,
         staged: &StagedReplicas,
-    ) -> HookResult {
+    ) -> Result<Rejections, Refusal> {
         let hook = &self.hook;
         let id = self.repository.id;
         let grant_lifetime = hook.timeout + CLOCK_SKEW_ALLOWANCE;
@@ -101,9 +101,7 @@ impl HookContext {
             Ok(objects) => objects,
             Err(error) => {
                 tracing::error!(%error, "cannot create a key for the pre-receive hook");
-                return HookResult::Unavailable(
-                    "cannot run the pre-receive hook: try again".into(),
-                );
+                return Err(Refusal::unavailable("cannot run the pre-receive hook: try again"));
             }
         };
         hook.check(&self.repository, &self.pusher, request, objects.as_ref()).await

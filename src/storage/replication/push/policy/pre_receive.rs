@@ -14,15 +14,15 @@
 use super::Rejections;
 use crate::push::PushSettings;
 use crate::push::commands::ReceivePackRequest;
-use crate::push::outcome::Refusal;
 use anyhow::Context as _;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio_util::task::TaskTracker;
 use trued_model::checksum::RefTarget;
 use trued_model::fleet::Repository;
+use trued_model::refusal::Refusal;
 use trued_model::units::ByteSize;
-use trued_model::wire::push::{RefCommand, RefName};
+use trued_model::wire::push::RefCommand;
 use trued_rpc::PushedObjects;
 use trued_runtime::http::{TrustedRoots, client_builder, describe_error};
 use trued_runtime::subprocess::{self, Termination};
@@ -47,31 +47,6 @@ pub struct PreReceiveHook {
 enum HookKind {
     Program { path: String, max_memory: Option<ByteSize>, reaper: TaskTracker },
     Url(reqwest::Client, reqwest::Url),
-}
-
-/// The result of running the hook.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(in crate::push) enum HookResult {
-    /// Accepted, except for the listed refs, each with its reason.
-    Accepted(BTreeMap<RefName, String>),
-    /// The whole push is rejected.
-    Rejected(String),
-    /// The hook gave no usable result. The client is not at fault.
-    Unavailable(String),
-}
-
-impl HookResult {
-    /// Returns the rejected refs of an accepted push.
-    pub(in crate::push) fn into_rejections(self) -> Result<Rejections, Refusal> {
-        match self {
-            Self::Accepted(rejections) => {
-                let forbid = |(name, reason): (RefName, String)| (name, Refusal::forbidden(reason));
-                Ok(rejections.into_iter().map(forbid).collect())
-            }
-            Self::Rejected(reason) => Err(Refusal::forbidden(reason)),
-            Self::Unavailable(reason) => Err(Refusal::unavailable(reason)),
-        }
-    }
 }
 
 /// The JSON input of the hook.
@@ -149,7 +124,7 @@ impl PreReceiveHook {
         pusher: &str,
         request: &ReceivePackRequest,
         objects: Option<&PushedObjects>,
-    ) -> HookResult {
+    ) -> Result<Rejections, Refusal> {
         let input = HookInput {
             version: 1,
             repository: &repository.name,
@@ -180,7 +155,7 @@ impl PreReceiveHook {
         request: &ReceivePackRequest,
         max_memory: Option<ByteSize>,
         reaper: &TaskTracker,
-    ) -> HookResult {
+    ) -> Result<Rejections, Refusal> {
         // The file's owner or mode may have changed since startup.
         let path = match subprocess::check_executable(path) {
             Ok(path) => path,
@@ -198,9 +173,9 @@ impl PreReceiveHook {
                 None => hook_unavailable("last output line is too long"),
             },
             Termination::Exit(code) if exit.message.is_empty() => {
-                HookResult::Rejected(format!("rejected by the pre-receive hook ({code})"))
+                Err(Refusal::forbidden(format!("rejected by the pre-receive hook ({code})")))
             }
-            Termination::Exit(_) => HookResult::Rejected(exit.message),
+            Termination::Exit(_) => Err(Refusal::forbidden(exit.message)),
             Termination::Signal => hook_unavailable("killed by a signal"),
             Termination::TimedOut => {
                 hook_unavailable(&format!("timed out after {} s", self.timeout.as_secs()))
@@ -215,7 +190,7 @@ async fn post_to_hook(
     url: &reqwest::Url,
     input: Vec<u8>,
     request: &ReceivePackRequest,
-) -> HookResult {
+) -> Result<Rejections, Refusal> {
     let sent =
         http.post(url.clone()).header("content-type", "application/json").body(input).send().await;
     let mut response = match sent {
@@ -244,7 +219,7 @@ async fn post_to_hook(
             Some(last_line) => sanitize_reason(last_line),
             None => format!("rejected by the pre-receive hook ({status})"),
         };
-        HookResult::Rejected(reason)
+        Err(Refusal::forbidden(reason))
     } else {
         hook_unavailable(&format!("returned status {status}"))
     }
@@ -252,7 +227,7 @@ async fn post_to_hook(
 
 /// Parses the per-ref rejections in the hook's output. Output that does not start with `{` rejects
 /// nothing.
-fn parse_output(text: &str, request: &ReceivePackRequest) -> HookResult {
+fn parse_output(text: &str, request: &ReceivePackRequest) -> Result<Rejections, Refusal> {
     let text = text.trim();
     let output =
         if text.starts_with('{') { serde_json::from_str(text) } else { Ok(HookOutput::default()) };
@@ -268,7 +243,7 @@ fn parse_output(text: &str, request: &ReceivePackRequest) -> HookResult {
         let reason = refused.get(&name.to_string())?;
         Some((name.clone(), sanitize_reason(reason)))
     });
-    HookResult::Accepted(rejections.collect())
+    Ok(rejections.map(|(name, reason)| (name, Refusal::forbidden(reason))).collect())
 }
 
 /// Truncates text to one line without control characters.
@@ -277,9 +252,9 @@ fn sanitize_reason(text: &str) -> String {
 }
 
 /// Logs `reason` for the operator and returns a generic message for the client.
-fn hook_unavailable(reason: &str) -> HookResult {
+fn hook_unavailable(reason: &str) -> Result<Rejections, Refusal> {
     tracing::warn!(reason, "pre-receive hook failed");
-    HookResult::Unavailable("the pre-receive hook is unavailable: try again".to_owned())
+    Err(Refusal::unavailable("the pre-receive hook is unavailable: try again"))
 }
 
 fn hook_command(command: &RefCommand) -> HookCommand<'_> {
@@ -304,6 +279,7 @@ mod tests {
     use std::os::unix::fs::PermissionsExt as _;
     use trued_model::fleet::ObjectFormat;
     use trued_model::id::RepositoryId;
+    use trued_model::wire::push::RefName;
 
     fn request() -> ReceivePackRequest {
         let new = Some(RefTarget::Object("ab".repeat(20)));
@@ -347,20 +323,23 @@ mod tests {
         PreReceiveHook::new(&settings, roots, reaper)
     }
 
-    async fn run_hook_for(request: &ReceivePackRequest, policy: &str) -> HookResult {
+    async fn run_hook_for(
+        request: &ReceivePackRequest,
+        policy: &str,
+    ) -> Result<Rejections, Refusal> {
         let hook = build(policy, &TrustedRoots::default(), TaskTracker::new()).unwrap().unwrap();
         hook.check(&repository(), "alice", request, None).await
     }
 
-    async fn run_hook(policy: &str) -> HookResult {
+    async fn run_hook(policy: &str) -> Result<Rejections, Refusal> {
         run_hook_for(&request(), policy).await
     }
 
-    fn accepted_except(names: &[(&str, &str)]) -> HookResult {
-        let refused = names
-            .iter()
-            .map(|(name, reason)| (RefName(name.as_bytes().to_vec()), (*reason).to_owned()));
-        HookResult::Accepted(refused.collect())
+    fn refused_refs(names: &[(&str, &str)]) -> Rejections {
+        let refuse = |(name, reason): &(&str, &str)| {
+            (RefName(name.as_bytes().to_vec()), Refusal::forbidden(*reason))
+        };
+        names.iter().map(refuse).collect()
     }
 
     /// Writes a hook script into a private directory.
@@ -375,10 +354,12 @@ mod tests {
     async fn children_of_a_program_cannot_exceed_the_memory_limit() {
         let dir = tempfile::tempdir().unwrap();
         let allocate = |size| format!("dd if=/dev/zero of=/dev/null bs={size} count=1 || exit 1");
-        assert_eq!(run_hook(&script(&dir, &allocate("1M"))).await, accepted_except(&[]));
+        assert_eq!(run_hook(&script(&dir, &allocate("1M"))).await, Ok(refused_refs(&[])));
         let result = run_hook(&script(&dir, &allocate("100M"))).await;
         assert!(
-            matches!(&result, HookResult::Rejected(why) if why.contains("memory")),
+            result
+                .as_ref()
+                .is_err_and(|why| why.outcome() == "refused" && why.reason.contains("memory")),
             "{result:?}"
         );
     }
@@ -388,39 +369,39 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = script(&dir, "");
         std::fs::write(&path, "#!/no/such/interpreter\n").unwrap();
-        assert!(matches!(run_hook(&path).await, HookResult::Unavailable(_)));
+        assert_eq!(run_hook(&path).await.unwrap_err().outcome(), "unavailable");
     }
 
     #[tokio::test]
     async fn program_accepts_rejects_or_rejects_some_refs() {
         let dir = tempfile::tempdir().unwrap();
-        assert_eq!(run_hook(&script(&dir, "exit 0")).await, accepted_except(&[]));
+        assert_eq!(run_hook(&script(&dir, "exit 0")).await, Ok(refused_refs(&[])));
         let input =
             r#"grep -q '"pusher":"alice"' && echo fine || { echo no such pusher; exit 1; }"#;
         assert_eq!(
             run_hook(&script(&dir, input)).await,
-            accepted_except(&[]),
+            Ok(refused_refs(&[])),
             "the hook receives the pusher"
         );
         assert_eq!(
             run_hook(&script(&dir, "echo not on a Friday; exit 1")).await,
-            HookResult::Rejected("not on a Friday".into())
+            Err(Refusal::forbidden("not on a Friday"))
         );
         assert_eq!(
             run_hook(&script(&dir, "exit 3")).await,
-            HookResult::Rejected("rejected by the pre-receive hook (3)".into())
+            Err(Refusal::forbidden("rejected by the pre-receive hook (3)"))
         );
         let some = r#"echo '{"refused": {"refs/heads/a": "frozen"}}'"#;
         assert_eq!(
             run_hook(&script(&dir, some)).await,
-            accepted_except(&[("refs/heads/a", "frozen")])
+            Ok(refused_refs(&[("refs/heads/a", "frozen")]))
         );
         let nothing = r#"echo '{"refused": null}'"#;
-        assert_eq!(run_hook(&script(&dir, nothing)).await, accepted_except(&[]));
+        assert_eq!(run_hook(&script(&dir, nothing)).await, Ok(refused_refs(&[])));
         let killed = run_hook(&script(&dir, "kill -9 $$")).await;
         assert_eq!(
             killed,
-            HookResult::Unavailable("the pre-receive hook is unavailable: try again".into())
+            Err(Refusal::unavailable("the pre-receive hook is unavailable: try again"))
         );
     }
 
@@ -434,10 +415,10 @@ mod tests {
         );
         assert_eq!(
             run_hook(&script(&dir, &many)).await,
-            accepted_except(&[("refs/heads/a", reason), ("refs/heads/b", reason)])
+            Ok(refused_refs(&[("refs/heads/a", reason), ("refs/heads/b", reason)]))
         );
         let unavailable =
-            HookResult::Unavailable("the pre-receive hook is unavailable: try again".into());
+            Err(Refusal::unavailable("the pre-receive hook is unavailable: try again"));
         let cut = r#"echo '{"refused": {"refs/heads/a": "fro'"#;
         let odd = r#"echo '{"refused": "all"}'"#;
         let endless =
@@ -460,7 +441,9 @@ mod tests {
         let refused = [name, request.commands[1].name.clone()].map(|name| (name, "no".to_owned()));
         assert_eq!(
             run_hook_for(&request, &script(&dir, all)).await,
-            HookResult::Accepted(refused.into())
+            Ok(refused
+                .map(|(name, reason): (_, String)| (name, Refusal::forbidden(reason)))
+                .into())
         );
     }
 
@@ -511,11 +494,14 @@ mod tests {
         let tasks = trued_runtime::shutdown::Shutdown::new();
         tasks.spawn_once(async move { axum::serve(listener, routes).await.unwrap() });
         let at = |path: &str| format!("http://{address}/{path}");
-        assert_eq!(run_hook(&at("yes")).await, accepted_except(&[]));
-        assert_eq!(run_hook(&at("no")).await, HookResult::Rejected("frozen  until Monday".into()));
-        assert_eq!(run_hook(&at("some")).await, accepted_except(&[("refs/heads/b", "team/thing")]));
+        assert_eq!(run_hook(&at("yes")).await, Ok(refused_refs(&[])));
+        assert_eq!(run_hook(&at("no")).await, Err(Refusal::forbidden("frozen  until Monday")));
+        assert_eq!(
+            run_hook(&at("some")).await,
+            Ok(refused_refs(&[("refs/heads/b", "team/thing")]))
+        );
         let unavailable =
-            HookResult::Unavailable("the pre-receive hook is unavailable: try again".into());
+            Err(Refusal::unavailable("the pre-receive hook is unavailable: try again"));
         assert_eq!(run_hook(&at("broken")).await, unavailable);
         assert_eq!(run_hook("http://127.0.0.1:1/").await, unavailable);
     }
@@ -528,9 +514,9 @@ mod tests {
         let hook = build(&url, &roots, TaskTracker::new()).unwrap().unwrap();
         assert_eq!(
             hook.check(&repository(), "alice", &request(), None).await,
-            accepted_except(&[])
+            Ok(refused_refs(&[]))
         );
-        assert!(matches!(run_hook(&url).await, HookResult::Unavailable(_)));
+        assert_eq!(run_hook(&url).await.unwrap_err().outcome(), "unavailable");
     }
 
     #[test]

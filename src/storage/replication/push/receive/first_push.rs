@@ -1,15 +1,11 @@
 //! Handles a push to a repository that does not exist yet. The repository is created only after the
 //! request has shown that it creates a ref and carries objects.
 
-use super::{drain_and_reject, push, reject_unparsable, request_limits, reserve_parser};
+use super::{counted, drain_and_reject, push, reject_unparsable, request_limits, reserve_parser};
 use crate::push::commands::{self, ParsedRequest, ReceivePackRequest};
-use crate::push::outcome::{OUTCOME_REJECTED, Refusal};
 use crate::push::policy::Policy;
 use crate::push::snapshot::PushSnapshot;
-use crate::push::{
-    AccessCheck, DATABASE_DOWN_MESSAGE, PushContext, PushCoordinator, PushError, PushResult,
-};
-use crate::request_tally::Circumstances;
+use crate::push::{AccessCheck, DATABASE_DOWN_MESSAGE, PushContext, PushCoordinator, PushResult};
 use futures::{StreamExt as _, stream};
 use std::io;
 use std::sync::Arc;
@@ -22,6 +18,7 @@ use trued_model::client::Client;
 use trued_model::fleet::ObjectFormat;
 use trued_model::id::RepositoryId;
 use trued_model::refname::is_valid_ref;
+use trued_model::refusal::Refusal;
 use trued_runtime::body::ByteStream;
 
 /// Serves `git-receive-pack` for a missing repository. Awaits `create`, which must create a SHA-1
@@ -32,7 +29,7 @@ pub async fn receive_first_push(
     access_check: Arc<dyn AccessCheck>,
     body: ByteStream,
     create: impl Future<Output = Result<RepositoryId, Refusal>>,
-) -> Result<PushResult, PushError> {
+) -> Result<PushResult, Refusal> {
     let started = Instant::now();
     let mut memory = reserve_parser(coordinator, client)?;
     let mut reader = PktLineReader::new(body);
@@ -64,10 +61,9 @@ pub async fn receive_first_push(
     let created = if let Some(reason) = rejection {
         Err(Refusal::forbidden(reason))
     } else {
-        let (start, whole) = peek(rest, PackHeader::LEN).await.map_err(|cause| {
-            coordinator.metrics.rejected_early(OUTCOME_REJECTED, Circumstances::default());
-            PushError::from_body(&cause)
-        })?;
+        let peeked = peek(rest, PackHeader::LEN).await;
+        let (start, whole) =
+            peeked.map_err(|cause| counted(coordinator, Refusal::of_body(&cause)))?;
         rest = whole;
         if is_nonempty_pack(&start) {
             create.await

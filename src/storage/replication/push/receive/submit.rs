@@ -3,9 +3,9 @@
 //! This is an ordinary client push, with the same policy, hook, limits, log and metrics. Only the
 //! request and the result have another form.
 
-use super::{NotStarted, PackFailure, Pusher, check_writable, reserve_parser, start_push};
+use super::{reserve_parser, start_push};
 use crate::push::commands::ReceivePackRequest;
-use crate::push::outcome::{Refusal, RefusalKind, UNKNOWN_OUTCOME_MESSAGE};
+use crate::push::outcome::{UNKNOWN_OUTCOME_MESSAGE, record};
 use crate::push::snapshot::PushSnapshot;
 use crate::push::{DATABASE_DOWN_MESSAGE, PushContext, PushCoordinator};
 use bytes::Bytes;
@@ -17,9 +17,10 @@ use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 use trued_model::checksum::RefTarget;
 use trued_model::fleet::ObjectFormat;
-use trued_model::id::RepositoryId;
 use trued_model::push::is_object_id;
 use trued_model::refname::is_valid_ref;
+use trued_model::refusal::Refusal;
+use trued_model::refusal::RefusalKind;
 use trued_model::wire::push::RefCommand;
 use trued_runtime::body::ByteStream;
 
@@ -33,55 +34,12 @@ pub struct Submission {
     pub fast_forward_only: bool,
 }
 
-/// Why a submission failed. No ref has changed, unless the outcome is [`Self::Unknown`].
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum SubmitError {
-    #[error("repository not found")]
-    NotFound,
-    /// The ref's value is not the command's old value, even if it already equals the new one.
-    #[error("the ref does not have the expected value")]
-    Stale,
-    /// Only for [`Submission::fast_forward_only`]. A rule's refusal is [`Self::Forbidden`].
-    #[error("the update is not a fast-forward")]
-    NotFastForward,
-    /// Refused by a rule, a ref limit or the hook, or because the ref is hidden, the repository is
-    /// a mirror or the access was revoked.
-    #[error("{0}")]
-    Forbidden(String),
-    /// The name or the objects are invalid or exceed a limit, or the default branch would be
-    /// deleted.
-    #[error("{0}")]
-    Invalid(String),
-    #[error("{0}")]
-    Overloaded(String),
-    #[error("{0}")]
-    Unavailable(String),
-    /// The update may have been committed, so it must not be retried.
-    #[error("{0}")]
-    Unknown(String),
-}
-
-impl From<Refusal> for SubmitError {
-    fn from(Refusal { kind, reason, .. }: Refusal) -> Self {
-        match kind {
-            RefusalKind::Removed => Self::NotFound,
-            RefusalKind::Stale => Self::Stale,
-            RefusalKind::NotFastForward => Self::NotFastForward,
-            RefusalKind::Forbidden => Self::Forbidden(reason),
-            RefusalKind::Invalid => Self::Invalid(reason),
-            RefusalKind::Overloaded => Self::Overloaded(reason),
-            RefusalKind::Held | RefusalKind::Unavailable => Self::Unavailable(reason),
-            RefusalKind::Unknown => Self::Unknown(reason),
-        }
-    }
-}
-
 /// Pushes one ref update. Dropping the future cancels the push, unless it is already open.
 pub async fn submit(
     coordinator: &Arc<PushCoordinator>,
     context: &PushContext,
     submission: Submission,
-) -> Result<(), SubmitError> {
+) -> Result<(), Refusal> {
     let span = tracing::info_span!(
         "router.push",
         repository.id = %context.repository,
@@ -90,29 +48,19 @@ pub async fn submit(
     Box::pin(push(coordinator, context, submission)).instrument(span).await
 }
 
-/// Fails if the repository would refuse every push by a client, as a mirror does.
-pub async fn check_open_to_clients(
-    coordinator: &PushCoordinator,
-    id: RepositoryId,
-) -> Result<(), SubmitError> {
-    let snapshot = PushSnapshot::read(coordinator, id).await;
-    let snapshot = snapshot.map_err(|_| Refusal::unavailable(DATABASE_DOWN_MESSAGE))?;
-    Ok(check_writable(coordinator, &snapshot.ok_or(SubmitError::NotFound)?, Pusher::Client)?)
-}
-
 async fn push(
     coordinator: &Arc<PushCoordinator>,
     context: &PushContext,
     submission: Submission,
-) -> Result<(), SubmitError> {
+) -> Result<(), Refusal> {
     let started = Instant::now();
     let refuse = |refusal: Refusal| {
         let refusal = refusal.of(context.repository);
-        refusal.record(coordinator, started);
-        SubmitError::from(refusal)
+        record(coordinator, &refusal, started);
+        refusal
     };
     let snapshot = match PushSnapshot::read(coordinator, context.repository).await {
-        Ok(snapshot) => snapshot.ok_or(SubmitError::NotFound)?,
+        Ok(snapshot) => snapshot.ok_or_else(Refusal::removed)?,
         Err(error) => {
             tracing::warn!(error = &error as &dyn std::error::Error, "cannot route push");
             return Err(refuse(Refusal::unavailable(DATABASE_DOWN_MESSAGE)));
@@ -120,8 +68,7 @@ async fn push(
     };
     let Submission { command, pack, fast_forward_only } = submission;
     check_syntax(&command, snapshot.repository.object_format).map_err(refuse)?;
-    let memory = reserve_parser(coordinator, &context.client)
-        .map_err(|error| SubmitError::Overloaded(error.to_string()))?;
+    let memory = reserve_parser(coordinator, &context.client)?;
 
     let commands = vec![command];
     let request =
@@ -131,7 +78,7 @@ async fn push(
     let pack = has_pack.then_some(&mut pack);
     let task = match start_push(coordinator, &snapshot, &request, pack, context, started).await {
         Ok(task) => task,
-        Err(failure) => return Err(refuse(refusal_of(failure))),
+        Err(finished) => return finished.refusal.map_or(Ok(()), Err),
     };
 
     let disconnected = CancellationToken::new();
@@ -143,8 +90,8 @@ async fn push(
     };
     coordinator.tasks.spawn_once(work.in_current_span());
     let finished =
-        receiver.await.map_err(|_| SubmitError::Unknown(UNKNOWN_OUTCOME_MESSAGE.to_owned()))?;
-    finished.refusal.map_or(Ok(()), |refusal| Err(refusal.into()))
+        receiver.await.map_err(|_| Refusal::new(RefusalKind::Unknown, UNKNOWN_OUTCOME_MESSAGE))?;
+    finished.refusal.map_or(Ok(()), Err)
 }
 
 /// Refuses whatever a Git client could not send, so that it never reaches the hook or a replica.
@@ -158,18 +105,5 @@ fn check_syntax(command: &RefCommand, format: ObjectFormat) -> Result<(), Refusa
         Ok(())
     } else {
         Err(Refusal::invalid(format!("a ref's value must be a full {format} object ID")))
-    }
-}
-
-fn refusal_of(failure: NotStarted) -> Refusal {
-    match failure {
-        NotStarted::Refused(refusal) => refusal,
-        NotStarted::ByPolicy(rejected) => {
-            rejected.into_values().next().unwrap_or_else(|| Refusal::invalid("no ref to update"))
-        }
-        NotStarted::Pack(PackFailure::Invalid(reason)) => Refusal::invalid(reason),
-        NotStarted::Pack(PackFailure::Interrupted(cause)) => {
-            Refusal::unavailable(cause.to_string())
-        }
     }
 }

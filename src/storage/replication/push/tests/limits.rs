@@ -2,6 +2,7 @@
 
 use super::*;
 use trued_model::ByteSize;
+use trued_model::write_gate::Permit;
 use trued_testkit::agent::push::ID;
 
 #[tokio::test]
@@ -19,7 +20,9 @@ async fn rules_for_new_names_do_not_block_restoring_moving_or_deleting() {
 
         let new = Some(RefTarget::Object(oid('b')));
         let restore = vec![RefCommand { name: name(&text), old: None, new }];
-        push::update_refs_with_pack(&fleet.coordinator, ID, "", restore, None).await.unwrap();
+        push::update_refs_with_pack(&fleet.coordinator, Permit::for_repair(ID), "", restore, None)
+            .await
+            .unwrap();
         for (old, new) in [('b', 'c'), ('c', '0')] {
             assert_eq!(push(&fleet, &[(oid(old), oid(new), &text)]).await[1], format!("ok {text}"));
         }

@@ -4,6 +4,7 @@ use super::*;
 use crate::push::{PreReceiveHook, PushSettings};
 use std::os::unix::fs::PermissionsExt as _;
 use tokio_util::task::TaskTracker;
+use trued_model::write_gate::Permit;
 
 /// A hook that rejects updates of `main` and accepts everything else, once `hook.held` is absent.
 const FREEZE_MAIN_HOOK: &str = r#"#!/bin/sh
@@ -34,9 +35,15 @@ async fn assert_symref_cannot_bypass_hook(scratch: ScratchDatabase, needs_object
         Some(install_hook(&dir, needs_objects));
     let symref = Some(RefTarget::Symbolic("refs/heads/main".to_owned()));
     let commands = vec![RefCommand { name: name("refs/heads/master"), old: None, new: symref }];
-    let results = push::update_refs(&fleet.coordinator, fleet.repository.id, "", commands, true)
-        .await
-        .unwrap();
+    let results = push::update_refs(
+        &fleet.coordinator,
+        Permit::for_repair(fleet.repository.id),
+        "",
+        commands,
+        true,
+    )
+    .await
+    .unwrap();
     assert_eq!(results, [(name("refs/heads/master"), None)]);
     let master = || (oid('a'), oid('c'), "refs/heads/master");
     let output = push(&fleet, &[create("refs/heads/x"), master()]).await;

@@ -2,12 +2,15 @@
 //! object ID is a fast-forward.
 
 use super::*;
-use crate::push::{AccessCheck, AccessError, Submission, SubmitError, submit};
+use crate::push::{AccessCheck, Submission, submit};
 use futures::future::BoxFuture;
 use trued_db::policy::branch_rules;
 use trued_model::fleet::ObjectFormat;
 use trued_model::id::RepositoryId;
 use trued_model::labels::Labels;
+use trued_model::refusal::Refusal;
+use trued_model::refusal::RefusalKind;
+use trued_model::write_gate::Permit;
 use trued_testkit::agent::add_repository;
 use trued_testkit::agent::push::{ID, checksum_key};
 use trued_testkit::wait_until_async;
@@ -21,7 +24,7 @@ const TIMEOUT: Duration = Duration::from_mins(1);
 struct RefLimit(Vec<String>);
 
 impl AccessCheck for RefLimit {
-    fn verify<'a>(&'a self, _: RepositoryId, _: &'a str) -> BoxFuture<'a, Result<(), AccessError>> {
+    fn verify<'a>(&'a self, _: RepositoryId, _: &'a str) -> BoxFuture<'a, Result<(), Refusal>> {
         Box::pin(std::future::ready(Ok(())))
     }
 
@@ -57,13 +60,15 @@ async fn submit_as(
     fleet: &TestFleet,
     limit: Option<&str>,
     command: RefCommand,
-) -> Result<(), SubmitError> {
+) -> Result<(), Refusal> {
     let submission = Submission { command, pack: None, fast_forward_only: true };
     submit(&fleet.coordinator, &context(limit), submission).await
 }
 
 async fn update_by_server(fleet: &TestFleet, commands: Vec<RefCommand>) {
-    push::update_refs_with_pack(&fleet.coordinator, ID, "", commands, None).await.unwrap();
+    push::update_refs_with_pack(&fleet.coordinator, Permit::for_repair(ID), "", commands, None)
+        .await
+        .unwrap();
 }
 
 async fn move_main(fleet: &TestFleet, old: char, new: char) -> String {
@@ -174,7 +179,7 @@ async fn ref_limit_covers_names_and_symref_targets() {
     submit_as(&fleet, limit, command("refs/heads/agent/a", None, Some('b'))).await.unwrap();
     for ref_name in [MAIN, "refs/heads/agent/link"] {
         let result = submit_as(&fleet, limit, command(ref_name, Some('a'), Some('b'))).await;
-        assert!(matches!(result, Err(SubmitError::Forbidden(_))), "{result:?}");
+        assert!(matches!(result, Err(Refusal { kind: RefusalKind::Forbidden, .. })), "{result:?}");
     }
     assert_eq!(fleet.ref_on_replicas(MAIN), [Some('a'); 3]);
 }
@@ -210,12 +215,12 @@ async fn submission_has_a_typed_result() {
     assert!(fleet.disks.lock().unwrap().bytes.values().all(|bytes| *bytes == 100_000));
 
     for (command, expected) in [
-        (forward, SubmitError::Stale),
-        (command(MAIN, None, Some('c')), SubmitError::Stale),
-        (command(MAIN, Some('e'), Some('d')), SubmitError::Stale),
-        (command(MAIN, Some('c'), Some('b')), SubmitError::NotFastForward),
+        (forward, RefusalKind::Stale),
+        (command(MAIN, None, Some('c')), RefusalKind::Stale),
+        (command(MAIN, Some('e'), Some('d')), RefusalKind::Stale),
+        (command(MAIN, Some('c'), Some('b')), RefusalKind::NotFastForward),
     ] {
-        assert_eq!(submit_as(&fleet, None, command).await, Err(expected));
+        assert_eq!(submit_as(&fleet, None, command).await.unwrap_err().kind, expected);
     }
     for invalid in [
         command("HEAD", Some('c'), Some('d')),
@@ -224,7 +229,7 @@ async fn submission_has_a_typed_result() {
         command(MAIN, Some('c'), None),
     ] {
         let result = submit_as(&fleet, None, invalid).await;
-        assert!(matches!(result, Err(SubmitError::Invalid(_))), "{result:?}");
+        assert!(matches!(result, Err(Refusal { kind: RefusalKind::Invalid, .. })), "{result:?}");
     }
     let log = trued_db::testing::push_log(fleet.db(), ID, i64::MAX, 10).await.unwrap();
     assert_eq!(log.iter().map(|row| row.pusher.as_str()).collect::<Vec<_>>(), ["p"]);

@@ -96,7 +96,7 @@ fn status(error: &ContentError) -> StatusCode {
         ContentError::OutcomeUnknown(_) => StatusCode::BAD_GATEWAY,
         ContentError::Git(GitError::Overloaded(_) | GitError::Unavailable(_))
         | ContentError::Unavailable(_) => StatusCode::SERVICE_UNAVAILABLE,
-        ContentError::Git(GitError::Push(error)) => responses::push_error(error).status(),
+        ContentError::Git(GitError::Refused(refusal)) => responses::refused(refusal).status(),
     }
 }
 

@@ -5,10 +5,11 @@ use std::sync::Arc;
 use serde_json::json;
 use tokio::sync::oneshot;
 use trued_db::access::audit::{self, AuditEvent};
+use trued_db::write_gate;
 use trued_model::audit::AuditAction;
-use trued_model::id::RepositoryId;
 use trued_model::push::RefUpdateError;
 use trued_model::wire::push::RefName;
+use trued_model::write_gate::{Actor, Permit, Write};
 use trued_replication::push;
 
 use super::{ContentError, ContentSession};
@@ -25,23 +26,24 @@ impl ContentSession {
             let message = format!("the branch {branch} does not exist: create it first");
             return Err(ContentError::Invalid(message));
         }
-        // The server's own push would check neither of these.
+        // The server's own push would not check this.
         Box::pin(self.context.claim.recheck(self.auth_target())).await?;
-        Box::pin(push::check_open_to_clients(&self.dispatcher.push_coordinator, id)).await?;
+        let db = &self.dispatcher.creator.database;
+        let permit = Box::pin(write_gate::permit(db, Write::Override, Actor::Client, id)).await??;
 
-        let result = self.set_head(id, name).await;
+        let result = self.set_head(permit, name).await;
         self.expire_route();
         result
     }
 
     /// Runs in a task, so that a client cannot avoid the audit entry by disconnecting.
-    async fn set_head(&self, id: RepositoryId, branch: String) -> Result<(), ContentError> {
+    async fn set_head(&self, permit: Permit, branch: String) -> Result<(), ContentError> {
         let coordinator = Arc::clone(&self.dispatcher.push_coordinator);
         let user = self.user().to_owned();
         let repository = self.name.clone();
         let (sender, receiver) = oneshot::channel();
         self.dispatcher.push_coordinator.tasks.spawn_once(async move {
-            let result = Box::pin(push::set_head(&coordinator, id, &user, &branch)).await;
+            let result = Box::pin(push::set_head(&coordinator, permit, &user, &branch)).await;
             // Audit failures too: the update may have been committed despite the error.
             let error = result.as_ref().err().map(ToString::to_string);
             let event = AuditEvent {
@@ -49,7 +51,7 @@ impl ContentSession {
                 action: AuditAction::RepoSetHead,
                 subject: &repository,
                 reason: Some("changed through the content API"),
-                detail: json!({ "id": id, "branch": branch, "error": error }),
+                detail: json!({ "id": permit.id(), "branch": branch, "error": error }),
             };
             let audited = audit::append(&coordinator.database, &event).await;
             let _ = sender.send((result, audited));

@@ -2,11 +2,11 @@
 
 use trued_db::DatabaseError;
 use trued_model::push::RefUpdateError;
+use trued_model::refusal::{Refusal, RefusalKind};
 use trued_model::wire::content::{Paged, TreePath};
 use trued_replication::content::ContentReadError;
 use trued_replication::creation::CreateError;
 use trued_replication::creation::fork::ForkError;
-use trued_replication::push::{AccessError, Refusal, SubmitError};
 use trued_replication::reads::ReadError;
 use trued_runtime::memory::MemoryError;
 
@@ -61,6 +61,14 @@ impl ContentError {
         GitError::Unavailable(message.into()).into()
     }
 
+    /// Converts the refusal of a push, which has counted it.
+    pub(super) fn of_push(refusal: Refusal) -> Self {
+        match refusal.kind {
+            RefusalKind::Unavailable => Self::Unavailable(refusal.reason),
+            _ => refusal.into(),
+        }
+    }
+
     pub(super) fn name_taken() -> Self {
         Self::Invalid("name already exists on this account".to_owned())
     }
@@ -81,15 +89,6 @@ impl From<MemoryError> for ContentError {
         match error {
             MemoryError::InUse(_) => Self::Overloaded(error.to_string()),
             MemoryError::TooLarge(_) => Self::TooLarge(error.to_string()),
-        }
-    }
-}
-
-impl From<AccessError> for ContentError {
-    fn from(error: AccessError) -> Self {
-        match error {
-            AccessError::Revoked => Self::Rejected(error.to_string()),
-            AccessError::Unavailable => Self::unavailable(error.to_string()),
         }
     }
 }
@@ -117,17 +116,22 @@ impl From<ContentReadError> for ContentError {
     }
 }
 
-impl From<SubmitError> for ContentError {
-    fn from(error: SubmitError) -> Self {
-        match error {
-            SubmitError::NotFound => GitError::NotFound.into(),
-            SubmitError::Stale => Self::Conflict("the ref changed during the request".to_owned()),
-            SubmitError::NotFastForward => Self::Invalid("Update is not a fast forward".to_owned()),
-            SubmitError::Forbidden(reason) => Self::Rejected(reason),
-            SubmitError::Invalid(reason) => Self::Invalid(reason),
-            SubmitError::Overloaded(reason) => Self::Overloaded(reason),
-            SubmitError::Unavailable(reason) => Self::Unavailable(reason),
-            SubmitError::Unknown(reason) => Self::OutcomeUnknown(reason),
+impl From<Refusal> for ContentError {
+    fn from(Refusal { kind, reason, .. }: Refusal) -> Self {
+        use RefusalKind as Kind;
+        match kind {
+            Kind::Removed => GitError::NotFound.into(),
+            Kind::Stale => Self::Conflict("the ref changed during the request".to_owned()),
+            Kind::NotFastForward => Self::Invalid("Update is not a fast forward".to_owned()),
+            Kind::Forbidden | Kind::NeedsAdmin | Kind::OverLimit => Self::Rejected(reason),
+            Kind::Invalid | Kind::InvalidPack | Kind::Interrupted | Kind::TooSlow => {
+                Self::Invalid(reason)
+            }
+            Kind::TooLarge => Self::TooLarge(reason),
+            Kind::Overloaded => Self::Overloaded(reason),
+            Kind::Held => Self::Unavailable(reason),
+            Kind::Unavailable => Self::unavailable(reason),
+            Kind::Unknown => Self::OutcomeUnknown(reason),
         }
     }
 }
@@ -150,32 +154,22 @@ impl From<CreateError> for ContentError {
     fn from(error: CreateError) -> Self {
         let message = error.to_string();
         match error {
-            CreateError::InvalidName(_) | CreateError::GitSuffix(_) | CreateError::Reserved(_) => {
-                Self::Invalid(message)
-            }
-            CreateError::StorageLimit(_) => Self::Rejected(message),
             CreateError::QuotaExceeded(_) => Self::Overloaded(message),
             CreateError::ImportInProgress(_) => Self::Conflict(message),
             CreateError::Database(error) => error.into(),
-            CreateError::DiskFull
-            | CreateError::Recovering
-            | CreateError::TooFewReplicas { .. }
-            | CreateError::PlacementRule(_) => Self::Git(Refusal::from(error).into()),
+            _ => Refusal::from(error).into(),
         }
     }
 }
 
 impl From<ForkError> for ContentError {
     fn from(error: ForkError) -> Self {
-        let message = error.to_string();
         match error {
             ForkError::SourceNotFound => GitError::NotFound.into(),
-            ForkError::NoSuchBranch | ForkError::Invalid(_) => Self::Invalid(message),
+            ForkError::NoSuchBranch => Self::Invalid(error.to_string()),
             ForkError::Exists => Self::name_taken(),
             ForkError::Create(error) => error.into(),
-            ForkError::Forbidden(_) => Self::Rejected(message),
-            ForkError::Overloaded(_) => GitError::Overloaded(message).into(),
-            ForkError::Unavailable(_) => Self::unavailable(message),
+            ForkError::Refused(refusal) => refusal.into(),
         }
     }
 }

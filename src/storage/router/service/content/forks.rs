@@ -14,9 +14,11 @@ use trued_model::id::RepositoryId;
 use trued_model::labels::Labels;
 use trued_model::permissions::ANONYMOUS_USER;
 use trued_model::permissions::matches_glob;
+use trued_model::refusal::Refusal;
 use trued_model::wire::content::{GitBytes, Page, Paged};
+use trued_model::write_gate::Actor;
 use trued_replication::creation::fork::{ForkAccessCheck, ForkOptions};
-use trued_replication::push::{AccessCheck as _, AccessError};
+use trued_replication::push::{AccessCheck as _, authorizer_unavailable};
 
 use super::listing::{FORGE_BATCH, MATCHED_BATCH, MAX_FORGE_QUESTIONS, MAX_MATCHED_NAMES};
 use super::repository::CreationRight;
@@ -59,7 +61,7 @@ struct ForkAccess {
 }
 
 impl ForkAccessCheck for ForkAccess {
-    fn verify(&self) -> BoxFuture<'_, Result<(), AccessError>> {
+    fn verify(&self) -> BoxFuture<'_, Result<(), Refusal>> {
         Box::pin(async move {
             let source = AuthTarget { name: &self.source_name, id: Some(self.source_id) };
             self.reading.recheck(source).await?;
@@ -112,6 +114,7 @@ impl ContentSession {
                 branch: branch.as_ref().map(|branch| branch.0.as_slice()),
                 hidden_refs: &dispatcher.settings.hide_refs,
                 user: &user,
+                actor: Actor::Client,
                 reason: Some("forked through the content API"),
                 is_charged: right.is_charged(),
                 replication_factor: None,
@@ -154,7 +157,7 @@ impl ContentSession {
                 let message = "you have read access to the fork's name, but not push access";
                 return Err(GitError::Forbidden(message.to_owned()).into());
             }
-            AuthDecision::Unavailable => return Err(AccessError::Unavailable.into()),
+            AuthDecision::Unavailable => return Err(authorizer_unavailable().into()),
         };
 
         let route = route.map_err(|_| ContentError::unavailable(LOOKUP_FAILED_MESSAGE))?;
@@ -272,7 +275,7 @@ impl ContentSession {
             AuthDecision::Hidden | AuthDecision::ReadOnly | AuthDecision::Unauthenticated => {
                 Ok(false)
             }
-            AuthDecision::Unavailable => Err(AccessError::Unavailable.into()),
+            AuthDecision::Unavailable => Err(authorizer_unavailable().into()),
         }
     }
 

@@ -7,9 +7,11 @@ use tokio::time::Instant;
 use trued_model::backoff::Backoff;
 use trued_model::checksum::RefTarget;
 use trued_model::permissions::matches_glob;
+use trued_model::refusal::Refusal;
+use trued_model::refusal::RefusalKind;
 use trued_model::wire::content::{Answer, ContentQuery, RefEntry};
 use trued_model::wire::push::{RefCommand, RefName};
-use trued_replication::push::{AccessCheck as _, PushContext, Submission, SubmitError, submit};
+use trued_replication::push::{AccessCheck as _, PushContext, Submission, submit};
 
 use super::locks::Turn;
 use super::validate::{self, BRANCH_PREFIX};
@@ -70,7 +72,7 @@ impl RefWrite<'_> {
         let submission = Submission { command, pack, fast_forward_only: self.fast_forward_only };
         match self.session.push(submission).await {
             Ok(()) => Ok(true),
-            Err(SubmitError::Stale)
+            Err(Refusal { kind: RefusalKind::Stale, .. })
                 if self.expected.is_none() && Instant::now() < self.retry_until =>
             {
                 let rng = &self.session.dispatcher.push_coordinator.rng;
@@ -78,7 +80,7 @@ impl RefWrite<'_> {
                 self.retries += 1;
                 Ok(false)
             }
-            Err(error) => Err(error.into()),
+            Err(refusal) => Err(ContentError::of_push(refusal)),
         }
     }
 }
@@ -103,10 +105,10 @@ impl ContentSession {
         let command = ref_command(&name, None, Some(&new));
         match self.push(Submission { command, pack: None, fast_forward_only: false }).await {
             Ok(()) => Ok(self.written_ref(name, new).await),
-            Err(SubmitError::Stale) => {
+            Err(Refusal { kind: RefusalKind::Stale, .. }) => {
                 Err(ContentError::Invalid("Reference already exists".to_owned()))
             }
-            Err(error) => Err(error.into()),
+            Err(refusal) => Err(ContentError::of_push(refusal)),
         }
     }
 
@@ -183,9 +185,9 @@ impl ContentSession {
         }
     }
 
-    async fn push(&self, submission: Submission) -> Result<(), SubmitError> {
+    async fn push(&self, submission: Submission) -> Result<(), Refusal> {
         let context = PushContext {
-            repository: self.id().map_err(|_| SubmitError::NotFound)?,
+            repository: self.id().map_err(|_| Refusal::removed())?,
             client: self.context.client.clone(),
             access_check: Some(self.context.claim.clone()),
         };

@@ -1,11 +1,12 @@
 //! Describes, creates and removes a repository.
 
 use trued_db::DatabaseError;
-use trued_db::serving::pushes;
 use trued_db::storage::repositories::{self, RepositorySummary, RequestedRemoval};
+use trued_db::write_gate;
 use trued_model::fleet::ObjectFormat;
 use trued_model::id::RepositoryId;
 use trued_model::wire::content::{GitBytes, Identity, NewCommit};
+use trued_model::write_gate::{Actor, Write};
 use trued_model::{ByteSize, Timestamp};
 use trued_replication::creation::CreateRequest;
 use trued_replication::push::AccessCheck as _;
@@ -151,10 +152,8 @@ impl ContentSession {
             return Err(ContentError::Conflict(message));
         }
         let db = &self.dispatcher.creator.database;
-        if let Some(refusal) = pushes::blockers(db, id).await?.recovery_refusal {
-            return Err(ContentError::Unavailable(refusal.to_owned()));
-        }
-        let removal = RequestedRemoval::prepare(db, id, &self.name).await?;
+        let permit = Box::pin(write_gate::permit(db, Write::Remove, Actor::Client, id)).await??;
+        let removal = RequestedRemoval::prepare(db, permit, &self.name).await?;
         let commit = removal.commit(db, self.user(), "deleted through the content API");
         Box::pin(commit).await.map_err(|error| match error {
             DatabaseError::Rejected(_) => ContentError::Git(GitError::NotFound),

@@ -9,13 +9,15 @@ use std::io;
 use std::time::Duration;
 use tokio::time::{Instant, timeout, timeout_at};
 use trued_db::Database;
-use trued_db::policy::storage_limits;
 use trued_db::storage::lfs::{self, LfsRecord};
+use trued_db::write_gate;
 use trued_model::ByteSize;
 use trued_model::id::RepositoryId;
 use trued_model::lfs::LfsState;
+use trued_model::write_gate::{Actor, Permit, Write};
 use trued_object_store::StoreError;
 use trued_object_store::lfs::{LfsCondition, LfsObject, LfsOid, LfsStore};
+use trued_runtime::body::with_recheck;
 use trued_runtime::body::{ByteStream, with_idle_timeout};
 
 use super::{PURGED_MESSAGE, database_error};
@@ -186,7 +188,13 @@ impl RepositoryObjects {
                     }
                 }
                 Some(Discovery::Intact(size)) => {
-                    lfs::record_stored(&self.db, self.id, &object.oid.to_string(), size).await?;
+                    lfs::record_stored(
+                        &self.db,
+                        Permit::for_repair(self.id),
+                        &object.oid.to_string(),
+                        size,
+                    )
+                    .await?;
                 }
                 Some(Discovery::Unchecked(size)) => {
                     unchecked.push(LfsRecord::unchecked(object.oid.to_string(), size));
@@ -243,40 +251,46 @@ impl RepositoryObjects {
         Ok(with_idle_timeout(body, STORE_IDLE_TIMEOUT))
     }
 
-    /// Rejects the upload of a purged object. `too_large` and a storage limit reject it too, unless
-    /// it replaces a recorded one.
+    /// Returns what kind of write an upload is. Rejects a purged object, and one that is
+    /// `too_large` unless it replaces a recorded one.
     pub(super) async fn check_upload(
         &self,
         object: LfsObject,
         too_large: Option<String>,
-    ) -> Result<(), GitError> {
+    ) -> Result<Write, GitError> {
         let record = self.records(&[object], Access::Write).await?.remove(&object.oid);
         if self.is_purged(&object.oid, record.as_ref()).await? {
             return Err(purged());
         }
         if record.is_some_and(|record| record.size == object.size) {
-            return Ok(());
+            return Ok(Write::Update);
         }
-        if let Some(message) = too_large {
-            return Err(GitError::InvalidRequest(message));
-        }
-        self.check_storage_limit().await
+        too_large.map_or(Ok(Write::Grow), |message| Err(GitError::InvalidRequest(message)))
     }
 
-    /// Fails if the repository may not get new objects.
-    pub(super) async fn check_storage_limit(&self) -> Result<(), GitError> {
-        match storage_limits::of_repository(&self.db, self.id).await {
-            Ok(None) => Ok(()),
-            Ok(Some(refusal)) => Err(GitError::Forbidden(refusal.to_string())),
-            Err(error) => Err(database_error(self.id, &error)),
+    /// Stores and records an object. The gate is asked for as long as the client keeps sending.
+    pub(super) async fn upload(
+        &self,
+        write: Write,
+        object: LfsObject,
+        body: ByteStream,
+    ) -> Result<(), GitError> {
+        let Self { db, id, .. } = self.clone();
+        let allowed = permit(&db, write, id).await?;
+        let body = with_recheck(body, move || {
+            let db = db.clone();
+            async move {
+                // A short outage of the database must not end a long upload.
+                let decision = best_effort(write_gate::permit(&db, write, Actor::Client, id)).await;
+                decision.transpose().map(drop).map_err(io::Error::other)
+            }
+        });
+        if let Err(error) = self.store.upload(id, &object, body).await {
+            permit(&self.db, write, id).await?;
+            return Err(error.into());
         }
-    }
-
-    /// Stores and records an object.
-    pub(super) async fn upload(&self, object: LfsObject, body: ByteStream) -> Result<(), GitError> {
-        self.store.upload(self.id, &object, body).await?;
         let oid = object.oid.to_string();
-        let recorded = lfs::record_stored(&self.db, self.id, &oid, object.size).await;
+        let recorded = lfs::record_stored(&self.db, allowed, &oid, object.size).await;
         let is_recorded = recorded.map_err(|error| database_error(self.id, &error))?;
         // The object may have been purged during the upload.
         if is_recorded { Ok(()) } else { Err(purged()) }
@@ -318,6 +332,16 @@ impl RepositoryObjects {
             best_effort(lfs::record_states(&self.db, self.id, &[(record, state)])).await;
         }
     }
+}
+
+/// Asks the write gate for a client.
+pub(super) async fn permit(
+    db: &Database,
+    write: Write,
+    id: RepositoryId,
+) -> Result<Permit, GitError> {
+    let decision = write_gate::permit(db, write, Actor::Client, id).await;
+    Ok(decision.map_err(|error| database_error(id, &error))??)
 }
 
 /// Returns the concurrent store requests of one batch. Those of an upload also read content.

@@ -1,0 +1,72 @@
+//! Reads the conditions of a write, and asks the [gate](trued_model::write_gate). The outer error
+//! is the database's.
+
+use trued_model::finding::Subject;
+use trued_model::id::RepositoryId;
+use trued_model::published::owner_of;
+use trued_model::refusal::Refusal;
+use trued_model::write_gate::{Actor, Conditions, Permit, Write, decide};
+
+use crate::policy::branch_rules;
+use crate::reconcile::recovery_hold;
+use crate::serving::pushes;
+use crate::topology::labels::{self, LabelOwner};
+use crate::{Database, Result};
+
+pub type Decision<T> = std::result::Result<Permit<T>, Refusal>;
+
+/// Decides a write to an existing repository.
+pub async fn permit(
+    db: &Database,
+    write: Write,
+    actor: Actor,
+    id: RepositoryId,
+) -> Result<Decision<RepositoryId>> {
+    let Some(state) = pushes::state(db, id).await? else { return Ok(Err(Refusal::removed())) };
+    let is_protected =
+        actor == Actor::Operator && is_protected(db, id, &state.repository.name).await?;
+    Ok(decide(write, actor, id, &Conditions { is_protected, ..state.blockers.conditions }))
+}
+
+/// Decides a write that gives `name` to the repository `existing`, or to a new one.
+pub async fn permit_name(
+    db: &Database,
+    write: Write,
+    actor: Actor,
+    name: &str,
+    existing: Option<RepositoryId>,
+) -> Result<Decision<String>> {
+    // An invalid name must not reach the database.
+    if let Err(refusal) = decide(write, actor, name.to_owned(), &Conditions::default()) {
+        return Ok(Err(refusal));
+    }
+    let mut conditions = match existing {
+        Some(id) => pushes::blockers(db, id).await?.conditions,
+        None => Conditions { hold: recovery_hold::current(db).await?, ..Conditions::default() },
+    };
+
+    let sql = r"/* write_gate::permit_name */
+        SELECT (SELECT min((SELECT COALESCE(n.reason, n.goal)
+                              FROM findings n
+                             WHERE n.goal = l.goal AND n.subject = $1))
+                  FROM storage_limits l),
+               (SELECT repository_id
+                  FROM former_names
+                 WHERE name = $2
+                 ORDER BY generation DESC, repository_id DESC
+                 LIMIT 1)";
+    let owner = Subject::Owner(owner_of(name).to_owned()).to_string();
+    let (storage_limit, last_holder) = db.read(sql).bind(&owner).bind(name).fetch_one().await?;
+    conditions.storage_limit = storage_limit;
+    // Its clients still use the name, and trust what they get from it.
+    if let (Actor::Operator, Some(id)) = (actor, last_holder) {
+        conditions.is_protected = is_protected(db, id, name).await?;
+    }
+    Ok(decide(write, actor, name.to_owned(), &conditions))
+}
+
+async fn is_protected(db: &Database, id: RepositoryId, name: &str) -> Result<bool> {
+    let found = labels::of(db, LabelOwner::Repository, vec![id.0]).await?;
+    let labels = found.into_values().next().unwrap_or_default();
+    Ok(!branch_rules::current(db).await?.select(name, &labels).is_empty())
+}

@@ -1,0 +1,64 @@
+use super::*;
+use Write::*;
+
+const ACTORS: [(Actor, char); 4] =
+    [(Actor::Client, 'c'), (Actor::Operator, 'o'), (Actor::Admin, 'a'), (Actor::Server, 's')];
+const ALL: &str = "coas";
+
+/// Returns the next kind of write, and the actors who are refused under each of [`conditions`].
+#[rustfmt::skip]
+const fn row(write: Write) -> (Option<Write>, [&'static str; 9]) {
+    match write {
+        //                            none policy restore record limit mirror rule removed .git
+        Create    => (Some(Restore),   ["",  ALL,   "c",    ALL,   ALL,  "",    "o", ALL,    "cos"]),
+        Restore   => (Some(Undelete),  ["o", ALL,   "o",    ALL,   "o",  "o",   "o", "o",    "cos"]),
+        Undelete  => (Some(Rename),    ["",  ALL,   "",     ALL,   "",   "",    "",  "",     ""]),
+        Rename    => (Some(Transfer),  ["",  ALL,   "",     ALL,   "",   "",    "",  ALL,    "cos"]),
+        Transfer  => (Some(Remove),    ["",  ALL,   "",     ALL,   ALL,  "",    "",  ALL,    "cos"]),
+        Remove    => (Some(Update),    ["",  ALL,   "",     ALL,   "",   "",    "o", ALL,    "cos"]),
+        Update    => (Some(Override),  ["",  ALL,   "",     ALL,   "",   "c",   "",  ALL,    "cos"]),
+        Override  => (Some(Grow),      ["",  ALL,   "",     ALL,   "",   "c",   "o", ALL,    "cos"]),
+        Grow      => (Some(Configure), ["",  ALL,   "",     ALL,   ALL,  "c",   "",  ALL,    "cos"]),
+        Configure => (None,            ["",  ALL,   "",     "",    "",   "",    "",  "",     "cos"]),
+    }
+}
+
+fn conditions() -> [(&'static str, Conditions); 9] {
+    let none = Conditions::default;
+    [
+        ("site", Conditions { hold: Some(RecoveryHold::Review), ..none() }),
+        ("site", Conditions { hold: Some(RecoveryHold::Policy), ..none() }),
+        ("site", Conditions { hold: Some(RecoveryHold::Restore), ..none() }),
+        ("site", Conditions { is_unrecorded: true, ..none() }),
+        ("site", Conditions { storage_limit: Some("full".to_owned()), ..none() }),
+        ("site", Conditions { upstream: Some("https://example.org".to_owned()), ..none() }),
+        ("site", Conditions { is_protected: true, ..none() }),
+        ("site", Conditions { is_removed: true, ..none() }),
+        ("site.git", none()),
+    ]
+}
+
+#[test]
+fn every_kind_of_write_meets_every_condition() {
+    for write in std::iter::successors(Some(Create), |write| row(*write).0) {
+        for ((name, conditions), expected) in conditions().into_iter().zip(row(write).1) {
+            let is_refused = |actor| decide(write, actor, name.to_owned(), &conditions).is_err();
+            let refused = ACTORS.iter().filter(|(actor, _)| is_refused(*actor));
+            let refused: String = refused.map(|(_, letter)| letter).collect();
+            assert_eq!(refused, expected, "{write:?} of {name} under {conditions:?}");
+        }
+    }
+}
+
+#[test]
+fn new_names_are_valid_and_outside_the_api() {
+    let is_allowed =
+        |name: &str| decide(Create, Actor::Admin, name.to_owned(), &Conditions::default()).is_ok();
+    for valid in ["trued", "group/sub/repo", "Ünïcode", "a.b-c_d", "api", "apis/x", "team/api/x"]
+    {
+        assert!(is_allowed(valid), "{valid}");
+    }
+    for bad in ["", "/a", "a/", "a//b", "../a", "a/..", "12", "a\nb", "a@fs-1", "api/x"] {
+        assert!(!is_allowed(bad), "{bad}");
+    }
+}

@@ -1,0 +1,58 @@
+//! Refuses a push that no clone could check out, because it lacks the objects of its LFS pointers.
+
+use std::collections::BTreeMap;
+
+use trued_db::Database;
+use trued_db::storage::lfs;
+use trued_db::topology::labels::{self, LabelOwner};
+use trued_model::humanize::{escape_control_chars, format_list};
+use trued_model::id::RepositoryId;
+use trued_model::lfs::LfsState;
+use trued_model::refusal::Refusal;
+
+use super::DATABASE_DOWN_MESSAGE;
+
+/// The label of a repository whose clients use another LFS server, which a router cannot see.
+const OPT_OUT: &str = "external-lfs";
+const MAX_NAMED_PATHS: usize = 3;
+
+/// `pointers` has a path for each object's ID. The whole push is refused: any accepted ref would
+/// install the pack, after which the pointers are no longer new.
+pub(super) async fn check(
+    db: &Database,
+    id: RepositoryId,
+    pointers: BTreeMap<String, String>,
+) -> Result<(), Refusal> {
+    let missing = missing_paths(db, id, pointers).await.map_err(|error| {
+        tracing::warn!(error = &error as &dyn std::error::Error, "cannot look up LFS objects");
+        Refusal::unavailable(DATABASE_DOWN_MESSAGE)
+    })?;
+    if missing.is_empty() {
+        return Ok(());
+    }
+    Err(Refusal::invalid(format!(
+        "the server lacks the LFS objects of {}: run `git lfs push --all`, or if they are on another \
+         server, commit .lfsconfig or have an operator label the repository {OPT_OUT}",
+        escape_control_chars(&format_list(&missing, MAX_NAMED_PATHS))
+    )))
+}
+
+async fn missing_paths(
+    db: &Database,
+    id: RepositoryId,
+    mut pointers: BTreeMap<String, String>,
+) -> trued_db::Result<Vec<String>> {
+    if !pointers.is_empty() {
+        let records = lfs::find(db, id, pointers.keys().cloned().collect()).await?;
+        for record in records.iter().filter(|record| record.state == LfsState::Intact) {
+            pointers.remove(&record.oid);
+        }
+    }
+    if !pointers.is_empty() {
+        let found = labels::of(db, LabelOwner::Repository, vec![id.0]).await?;
+        if found.values().any(|labels| labels.0.contains_key(OPT_OUT)) {
+            pointers.clear();
+        }
+    }
+    Ok(pointers.into_values().collect())
+}
