@@ -7,8 +7,8 @@ use trued_model::wire::read::ReadService;
 /// The characters of a repository name that are escaped in a URL.
 pub(crate) const NAME_ESCAPES: &AsciiSet =
     &NON_ALPHANUMERIC.remove(b'/').remove(b'-').remove(b'_').remove(b'.');
-/// Maximum length of a repository name.
-const MAX_NAME_LEN: usize = 512;
+/// Maximum length of the name in a URL.
+const MAX_NAME_LEN: usize = trued_model::fleet::MAX_REPOSITORY_NAME_LEN + ".git".len();
 
 /// The git command that serves a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
