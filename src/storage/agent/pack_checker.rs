@@ -23,6 +23,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use trued_git::{ResourceUsage, UsageMeter};
 use trued_model::ByteSize;
 use trued_model::fleet::ObjectFormat;
+use trued_model::wire::push::LfsPointer;
 use trued_pack::{NewPack, Push, SmallFile};
 
 use message::{Answer, Request, Response, Task};
@@ -124,7 +125,7 @@ impl PackChecker {
         staged: PathBuf,
         tips: Vec<String>,
         meter: &UsageMeter,
-    ) -> Option<Vec<(String, String)>> {
+    ) -> Option<Vec<LfsPointer>> {
         let (response, _) =
             self.call(repository, format, Task::LfsPointers { staged, tips }, &[])?;
         meter.add(ResourceUsage { cpu: response.cpu, memory: ByteSize::new(response.memory) });
@@ -321,7 +322,7 @@ pub(crate) struct AcceptedPush {
     pub(crate) pack: Option<NewPack>,
     /// The answer for each pair, or `None` if git must decide it.
     pub(crate) ancestors: Vec<Option<bool>>,
-    pub(crate) lfs_pointers: Vec<(String, String)>,
+    pub(crate) lfs_pointers: Vec<LfsPointer>,
 }
 
 impl Connection {

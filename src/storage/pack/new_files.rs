@@ -21,7 +21,7 @@ pub struct FileFilter<T> {
     pub sizes: std::ops::RangeInclusive<usize>,
     /// Returns `None` for a file that is of no interest.
     pub parse: fn(&[u8]) -> Option<T>,
-    /// A tip that has a file of this name in its root is skipped.
+    /// Nothing is found if any tip has a file of this name in its root.
     pub unless: &'static [u8],
 }
 
@@ -72,7 +72,8 @@ impl<T> Search<'_, T> {
             let tree = self.reader.read(id)?;
             let entries = parse_tree(&tree.data, self.reader.hash)?;
             if id == root && entries.iter().any(|entry| entry.name == *unless) {
-                break;
+                self.found.clear();
+                return Err(Declined::Unusual("an exempt tip"));
             }
             for entry in entries {
                 let id = entry.id.to_owned();

@@ -205,8 +205,8 @@ pub const REPOSITORY_FULL: &str = "limit exceeded: the push would grow the repos
 pub fn repository_full_message(size: ByteSize, limit: ByteSize) -> String {
     format!(
         "{REPOSITORY_FULL} from {} to more than push.max_repository_size ({}); each new ref \
-         counts at least {} KiB until refs are packed, and replaced or deleted history counts until \
-         an operator runs `trued repo purge-unreachable`",
+         counts at least {} KiB until refs are packed, and old history counts until no ref reaches it \
+         (force-push an empty commit) and an operator runs `trued repo purge-unreachable`",
         format_size(size),
         format_size(limit),
         crate::refname::BLOCK_BYTES >> 10
@@ -236,6 +236,15 @@ pub struct SelectedRefs {
     pub listing: String,
 }
 
+/// A file that names an LFS object.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct LfsPointer {
+    /// Shortened, for a message.
+    pub path: String,
+    pub oid: String,
+    pub size: ByteSize,
+}
+
 /// The result of a pack upload whose objects are complete and connected.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IngestResult {
@@ -252,10 +261,10 @@ pub struct IngestResult {
     pub ancestry: Vec<Ancestry>,
     #[serde(default)]
     pub sizes: IngestSizes,
-    /// The LFS objects that the push adds pointers for to the trees of its new values, each with a
-    /// path. A large push gives a sample, and an agent of 0.1 none.
+    /// The pointers that the push adds to the trees of its new values. A large push gives a sample,
+    /// and an agent of 0.1 none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub lfs_pointers: Vec<(String, String)>,
+    pub lfs_pointers: Vec<LfsPointer>,
 }
 
 /// A command that this replica cannot apply.

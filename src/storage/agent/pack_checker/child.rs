@@ -10,9 +10,10 @@ use std::process::{Child, Command, ExitCode, Stdio};
 use std::time::Duration;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use trued_git::lfs::{MAX_POINTER_SIZE, parse_pointer};
+use trued_git::lfs::{MAX_POINTER_SIZE, Pointer, parse_pointer};
 use trued_model::ByteSize;
 use trued_model::humanize::truncate;
+use trued_model::wire::push::LfsPointer;
 use trued_pack::{Declined, FileFilter, NewPack, ObjectStore};
 
 use super::message::{self, Answer, PackSummary, Request, Response, Task};
@@ -136,12 +137,11 @@ fn perform(request: &Request, body: &[u8]) -> Result<(Answer, Vec<Vec<u8>>), Dec
     }
 }
 
-/// Returns LFS object IDs, each with a path for a message.
 fn find_lfs_pointers(
     pushed: &ObjectStore,
     stored: &ObjectStore,
     tips: &[String],
-) -> Vec<(String, String)> {
+) -> Vec<LfsPointer> {
     // With the version line, the ID and the size.
     const MIN_POINTER_LEN: usize = 120;
     // Keeps the response within the size of a header.
@@ -149,17 +149,19 @@ fn find_lfs_pointers(
     let filter = FileFilter {
         sizes: MIN_POINTER_LEN..=MAX_POINTER_SIZE.as_usize(),
         parse: |blob| {
-            let oid = parse_pointer(blob)?.oid;
-            (oid.len() == 64 && oid.bytes().all(|digit| digit.is_ascii_hexdigit()))
-                .then(|| oid.to_owned())
+            let Pointer { oid, size } = parse_pointer(blob)?;
+            let is_valid = oid.len() == 64 && oid.bytes().all(|digit| digit.is_ascii_hexdigit());
+            is_valid.then(|| (oid.to_owned(), size))
         },
         // It can name another LFS server.
         unless: b".lfsconfig",
     };
-    let found = trued_pack::find_new_files(pushed, stored, tips, &filter).into_iter();
-    found
-        .map(|(path, oid)| (oid, truncate(&String::from_utf8_lossy(&path), MAX_PATH_CHARS)))
-        .collect()
+    let describe = |(path, (oid, size)): (Vec<u8>, _)| LfsPointer {
+        path: truncate(&String::from_utf8_lossy(&path), MAX_PATH_CHARS),
+        oid,
+        size,
+    };
+    trued_pack::find_new_files(pushed, stored, tips, &filter).into_iter().map(describe).collect()
 }
 
 fn parts(new: Option<NewPack>) -> Vec<Vec<u8>> {

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use trued_model::wire::push::LfsPointer;
 use trued_pack::{BlobMode, HashKind, NewPack, Push};
 
 const MAX_HEADER_BYTES: usize = 1 << 20;
@@ -82,9 +83,9 @@ pub(super) enum Answer {
         /// `None` if the push needs no pack.
         pack: Option<PackSummary>,
         ancestors: Vec<Option<bool>>,
-        lfs_pointers: Vec<(String, String)>,
+        lfs_pointers: Vec<LfsPointer>,
     },
-    LfsPointers(Vec<(String, String)>),
+    LfsPointers(Vec<LfsPointer>),
     Merged(PackSummary),
     Peeled(Vec<Option<String>>),
     /// The body is the file's content.

@@ -1,6 +1,6 @@
 //! Refuses a push that no clone could check out, because it lacks the objects of its LFS pointers.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use trued_db::Database;
 use trued_db::storage::lfs;
@@ -9,6 +9,7 @@ use trued_model::humanize::{escape_control_chars, format_list};
 use trued_model::id::RepositoryId;
 use trued_model::lfs::LfsState;
 use trued_model::refusal::Refusal;
+use trued_model::wire::push::LfsPointer;
 
 use super::DATABASE_DOWN_MESSAGE;
 
@@ -16,12 +17,12 @@ use super::DATABASE_DOWN_MESSAGE;
 const OPT_OUT: &str = "external-lfs";
 const MAX_NAMED_PATHS: usize = 3;
 
-/// `pointers` has a path for each object's ID. The whole push is refused: any accepted ref would
-/// install the pack, after which the pointers are no longer new.
+/// Refuses the whole push, because any accepted ref would install the pack, after which the
+/// pointers are no longer new.
 pub(super) async fn check(
     db: &Database,
     id: RepositoryId,
-    pointers: BTreeMap<String, String>,
+    pointers: BTreeSet<LfsPointer>,
 ) -> Result<(), Refusal> {
     let missing = missing_paths(db, id, pointers).await.map_err(|error| {
         tracing::warn!(error = &error as &dyn std::error::Error, "cannot look up LFS objects");
@@ -40,13 +41,16 @@ pub(super) async fn check(
 async fn missing_paths(
     db: &Database,
     id: RepositoryId,
-    mut pointers: BTreeMap<String, String>,
+    mut pointers: BTreeSet<LfsPointer>,
 ) -> trued_db::Result<Vec<String>> {
     if !pointers.is_empty() {
-        let records = lfs::find(db, id, pointers.keys().cloned().collect()).await?;
-        for record in records.iter().filter(|record| record.state == LfsState::Intact) {
-            pointers.remove(&record.oid);
-        }
+        let oids = pointers.iter().map(|pointer| pointer.oid.clone()).collect();
+        let mut records = lfs::find(db, id, oids).await?;
+        // No upload could bring a purged object back.
+        records.retain(|record| record.state == LfsState::Intact || record.state.is_purged());
+        let sizes: BTreeMap<_, _> =
+            records.iter().map(|record| (&record.oid, record.size)).collect();
+        pointers.retain(|pointer| sizes.get(&pointer.oid) != Some(&pointer.size));
     }
     if !pointers.is_empty() {
         let found = labels::of(db, LabelOwner::Repository, vec![id.0]).await?;
@@ -54,5 +58,5 @@ async fn missing_paths(
             pointers.clear();
         }
     }
-    Ok(pointers.into_values().collect())
+    Ok(pointers.into_iter().map(|pointer| pointer.path).collect())
 }

@@ -19,7 +19,7 @@ use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use parking_lot::Mutex;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -38,7 +38,7 @@ use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::refusal::Refusal;
 use trued_model::wire::push::{
     Ancestry, IngestLimits, IngestRequest, IngestResult, IngestSizes, InlinePack, LIMIT_EXCEEDED,
-    REPOSITORY_FULL, RefCommand, RefMove, RefName, SelectedRefs,
+    LfsPointer, REPOSITORY_FULL, RefCommand, RefMove, RefName, SelectedRefs,
 };
 use trued_model::wire::route::Empty;
 use trued_model::wire::{RpcErrorCode, calls, scope};
@@ -106,8 +106,8 @@ pub(super) struct StagedReplicas {
     /// What the replicas found for each move that they were asked about.
     pub(super) ancestry: BTreeMap<RefMove, Ancestry>,
     pub(super) has_objects: bool,
-    /// The path of each new LFS pointer that any replica has found, by its object's ID.
-    pub(super) lfs_pointers: BTreeMap<String, String>,
+    /// The new pointers that any replica has found.
+    pub(super) lfs_pointers: BTreeSet<LfsPointer>,
     /// The largest sizes that the replicas have measured.
     pub(super) sizes: IngestSizes,
     /// The repository's version before they did.

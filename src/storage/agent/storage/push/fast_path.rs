@@ -13,7 +13,7 @@ use trued_git::pack::PackHeader;
 use trued_git::refs::RefSnapshot;
 use trued_model::ByteSize;
 use trued_model::checksum::RefTarget;
-use trued_model::wire::push::{IngestLimits, IngestRequest, RefCommand, RefSelection};
+use trued_model::wire::push::{IngestLimits, IngestRequest, LfsPointer, RefCommand, RefSelection};
 use trued_pack::{MAX_PUSH_BYTES, Push, Update};
 use trued_runtime::memory::{self, MemoryBudget};
 
@@ -99,7 +99,7 @@ pub(super) struct StagedPack {
     pub(super) reservation: Reservation,
     /// The checker's answer for each move. Empty if it was not asked.
     pub(super) ancestors: Vec<Option<bool>>,
-    pub(super) lfs_pointers: Vec<(String, String)>,
+    pub(super) lfs_pointers: Vec<LfsPointer>,
 }
 
 impl FastPath {

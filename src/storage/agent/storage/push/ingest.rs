@@ -21,7 +21,7 @@ use trued_git::pack::PackHeader;
 use trued_model::ByteSize;
 use trued_model::id::RepositoryId;
 use trued_model::wire::RpcError;
-use trued_model::wire::push::{IngestRequest, IngestResult};
+use trued_model::wire::push::{IngestRequest, IngestResult, LfsPointer};
 
 use super::fast_path::{FastPath, MAX_COMMANDS, PackStart, StagedPack};
 use super::staged::{CheckedValues, StagedObjects, upload_error};
@@ -102,7 +102,7 @@ async fn find_lfs_pointers(
     store: &ReplicaStore,
     staged: &StagedObjects,
     request: &IngestRequest,
-) -> Option<Vec<(String, String)>> {
+) -> Option<Vec<LfsPointer>> {
     let objects = staged.objects.clone().filter(|_| request.finds_lfs_pointers)?;
     let tips = staged.checked.0.keys().take(MAX_COMMANDS).cloned().collect();
     let checker = Arc::clone(&store.pack_checker);
@@ -121,7 +121,7 @@ struct Begun {
     is_accepted: bool,
     /// See [`StagedPack::ancestors`].
     ancestors: Vec<Option<bool>>,
-    lfs_pointers: Vec<(String, String)>,
+    lfs_pointers: Vec<LfsPointer>,
 }
 
 /// Opens the replica and tries the fast path, in one blocking call.

@@ -143,6 +143,7 @@ async fn repository_limit_rejects_only_new_objects() {
     let error = upload(&fixture, limits(fits - 1), &update, pack.clone()).await.unwrap_err();
     assert_eq!(error.code, RpcErrorCode::Rejected, "{error}");
     assert!(error.message.contains("push.max_repository_size (1"), "{error}");
+    assert!(error.message.contains("trued repo purge-unreachable"), "{error}");
     fixture.assert_no_leftovers();
 
     let result = upload(&fixture, limits(fits), &update, pack).await.unwrap();
