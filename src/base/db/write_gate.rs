@@ -10,6 +10,7 @@ use trued_model::write_gate::{Actor, Conditions, Permit, Write, decide};
 use crate::policy::branch_rules;
 use crate::reconcile::recovery_hold;
 use crate::serving::pushes;
+use crate::storage::repositories;
 use crate::topology::labels::{self, LabelOwner};
 use crate::{Database, Result};
 
@@ -24,7 +25,7 @@ pub async fn permit(
 ) -> Result<Decision<RepositoryId>> {
     let Some(state) = pushes::state(db, id).await? else { return Ok(Err(Refusal::removed())) };
     let is_protected =
-        actor == Actor::Operator && is_protected(db, id, &state.repository.name).await?;
+        actor == Actor::Operator && is_protected(db, id, &[&state.repository.name]).await?;
     Ok(decide(write, actor, id, &Conditions { is_protected, ..state.blockers.conditions }))
 }
 
@@ -56,17 +57,27 @@ pub async fn permit_name(
                  ORDER BY generation DESC, repository_id DESC
                  LIMIT 1)";
     let owner = Subject::Owner(owner_of(name).to_owned()).to_string();
-    let (storage_limit, last_holder) = db.read(sql).bind(&owner).bind(name).fetch_one().await?;
+    let (storage_limit, last_holder): (_, Option<RepositoryId>) =
+        db.read(sql).bind(&owner).bind(name).fetch_one().await?;
     conditions.storage_limit = storage_limit;
     // Its clients still use the name, and trust what they get from it.
-    if let (Actor::Operator, Some(id)) = (actor, last_holder) {
-        conditions.is_protected = is_protected(db, id, name).await?;
+    if actor == Actor::Operator
+        && let Some(id) = last_holder.filter(|id| Some(*id) != existing)
+    {
+        conditions.is_protected = if let Some(holder) = repositories::by_id(db, id).await? {
+            is_protected(db, id, &[name, &holder.name]).await?
+        } else {
+            // Its labels were purged with it, so it may have had any.
+            let rules = branch_rules::current(db).await?.rules;
+            rules.iter().any(|rule| rule.applies_to(name, &rule.labels))
+        };
     }
     Ok(decide(write, actor, name.to_owned(), &conditions))
 }
 
-async fn is_protected(db: &Database, id: RepositoryId, name: &str) -> Result<bool> {
+async fn is_protected(db: &Database, id: RepositoryId, names: &[&str]) -> Result<bool> {
     let found = labels::of(db, LabelOwner::Repository, vec![id.0]).await?;
     let labels = found.into_values().next().unwrap_or_default();
-    Ok(!branch_rules::current(db).await?.select(name, &labels).is_empty())
+    let rules = branch_rules::current(db).await?;
+    Ok(names.iter().any(|name| !rules.select(name, &labels).is_empty()))
 }

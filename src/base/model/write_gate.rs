@@ -28,6 +28,8 @@ pub enum Write {
     Update,
     /// An update that branch rules do not see, or would refuse.
     Override,
+    /// Makes one replica authoritative. A recovery can need that, so it does not wait for one.
+    Adopt,
     /// Adds objects or refs.
     Grow,
     /// Changes a record or requests a repair. A database that is behind must do neither.
@@ -114,13 +116,17 @@ pub fn decide<T: Target>(
     target: T,
     conditions: &Conditions,
 ) -> Result<Permit<T>, Refusal> {
-    use Write::{Configure, Create, Grow, Override, Remove, Restore, Transfer, Undelete, Update};
+    use Write::{
+        Adopt, Configure, Create, Grow, Override, Remove, Restore, Transfer, Undelete, Update,
+    };
     let needs_admin = |why: &str| {
         Err(Refusal::new(RefusalKind::NeedsAdmin, format!("only an admin can do this: {why}")))
     };
 
-    if let Some(name) = target.name().filter(|_| write != Undelete) {
-        check_name(name)?;
+    if let Some(name) = target.name() {
+        if write != Undelete {
+            check_name(name)?;
+        }
         // Lookups try a URL's exact name first, so it would capture the other one's clients.
         if name.strip_suffix(".git").is_some() {
             let why = format!("repository {name:?} would shadow the name without .git");
@@ -142,7 +148,7 @@ pub fn decide<T: Target>(
             "this repository is a read-only mirror: push to {url}"
         )));
     }
-    if conditions.hold == Some(RecoveryHold::Policy) {
+    if conditions.hold == Some(RecoveryHold::Policy) && write != Adopt {
         return Err(Refusal::held(READ_ONLY_MESSAGE));
     }
     if conditions.hold == Some(RecoveryHold::Restore) && write == Create && actor == Actor::Client {
@@ -150,7 +156,7 @@ pub fn decide<T: Target>(
             "the repository cannot be created while the fleet is being recovered: try again later",
         ));
     }
-    if conditions.is_unrecorded && write != Configure {
+    if conditions.is_unrecorded && !matches!(write, Adopt | Configure) {
         return Err(Refusal::held(UNRECORDED_REFUSAL));
     }
     if actor == Actor::Operator {
@@ -158,10 +164,10 @@ pub fn decide<T: Target>(
             // The client chooses the record. It could claim former names or a forgotten ID, or send
             // sealed credentials to an upstream of its own.
             Restore => return needs_admin("it restores a repository's record"),
-            Create if conditions.is_protected => {
+            Create | Undelete if conditions.is_protected => {
                 return needs_admin("a branch rule protects the last repository of that name");
             }
-            Remove | Override if conditions.is_protected => {
+            Remove | Override | Adopt if conditions.is_protected => {
                 return needs_admin("a branch rule protects refs of the repository");
             }
             _ => {}

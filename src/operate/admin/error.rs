@@ -7,6 +7,7 @@ use trued_goals::session::GoalError;
 use trued_model::operator::{Operator, OperatorRole};
 use trued_model::push::RefUpdateError;
 use trued_model::record::UNRECORDED_REFUSAL;
+use trued_model::recovery_hold::READ_ONLY_MESSAGE;
 use trued_model::refusal::Refusal;
 use trued_model::refusal::RefusalKind;
 use trued_runtime::memory::MemoryError;
@@ -107,7 +108,9 @@ impl From<Refusal> for AdminError {
             RefusalKind::Held if reason == UNRECORDED_REFUSAL => {
                 Self::refused(reason).hint("if the record is lost, add --accept-unrecorded")
             }
-            RefusalKind::Held => Self::refused(reason).hint("`trued status` says what to run"),
+            RefusalKind::Held if reason == READ_ONLY_MESSAGE => {
+                Self::refused(reason).hint("`trued status` says what to run")
+            }
             _ => Self::refused(reason),
         }
     }

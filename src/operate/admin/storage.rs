@@ -6,7 +6,6 @@ use trued_db::storage::repositories::forking::ForkOutcome;
 use trued_model::fleet::{Fileserver, Repository};
 use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::labels::Labels;
-use trued_model::operator::Operator;
 use trued_model::push::{RefListing, RefUpdateError, UndoError, UndoOrder, UndoPlan};
 use trued_model::wire::content::{Answer, ContentQuery};
 use trued_model::wire::push::{RefCommand, RefName};
@@ -29,7 +28,7 @@ pub struct ForkOrder {
     pub name: String,
     /// The short name of the only branch to copy.
     pub branch: Option<String>,
-    pub operator: Operator,
+    pub actor: String,
     pub reason: Option<String>,
     pub replication_factor: Option<u32>,
     /// Added to those of the source.

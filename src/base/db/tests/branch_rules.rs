@@ -4,6 +4,7 @@ use crate::storage::repositories;
 use crate::write_gate::permit_name;
 use futures::future::join_all;
 use trued_model::branch_rules::{BranchRule, BranchRules};
+use trued_model::labels::Labels;
 use trued_model::write_gate::{Actor, Permit, Write};
 
 use super::{execute, fileservers, on_each_engine, repository};
@@ -16,7 +17,8 @@ fn rule(name: &str) -> BranchRule {
 
 on_each_engine! {
     async fn only_an_admin_reuses_the_name_of_a_protected_repository(db) {
-        let id = repository(db, "site", 3, &fileservers(db, 3).await).await.id;
+        let on = fileservers(db, 3).await;
+        let id = repository(db, "site", 3, &on).await.id;
         repositories::remove(db, Permit::for_repair(id)).await.unwrap();
         let may_create = async |actor, name| {
             permit_name(db, Write::Create, actor, name, None).await.unwrap().is_ok()
@@ -27,6 +29,21 @@ on_each_engine! {
         assert!(!may_create(Actor::Operator, "site").await);
         assert!(may_create(Actor::Admin, "site").await);
         assert!(may_create(Actor::Operator, "unused").await);
+        let may_undelete = async |id| {
+            permit_name(db, Write::Undelete, Actor::Operator, "site", Some(id)).await.unwrap().is_ok()
+        };
+        assert!(may_undelete(id).await);
+
+        // A newer holder is renamed, and then purged. The rules select its new name, and a label.
+        let newer = repository(db, "site", 3, &on).await.id;
+        repositories::rename(db, newer, &Permit::for_repair("www".to_owned())).await.unwrap();
+        set(db, &BranchRule { repositories: vec!["www".to_owned()], ..rule("a") }).await.unwrap();
+        assert!(!may_create(Actor::Operator, "site").await && !may_undelete(id).await);
+        execute(db, "DELETE FROM replicas").await;
+        repositories::remove(db, Permit::for_repair(newer)).await.unwrap();
+        let labels = Labels([("tier".to_owned(), "gold".to_owned())].into());
+        set(db, &BranchRule { labels, ..rule("a") }).await.unwrap();
+        assert!(!may_create(Actor::Operator, "www").await);
     }
 
     async fn concurrent_changes_are_all_kept(db) {

@@ -12,12 +12,13 @@ const fn row(write: Write) -> (Option<Write>, [&'static str; 9]) {
         //                            none policy restore record limit mirror rule removed .git
         Create    => (Some(Restore),   ["",  ALL,   "c",    ALL,   ALL,  "",    "o", ALL,    "cos"]),
         Restore   => (Some(Undelete),  ["o", ALL,   "o",    ALL,   "o",  "o",   "o", "o",    "cos"]),
-        Undelete  => (Some(Rename),    ["",  ALL,   "",     ALL,   "",   "",    "",  "",     ""]),
+        Undelete  => (Some(Rename),    ["",  ALL,   "",     ALL,   "",   "",    "o", "",     "cos"]),
         Rename    => (Some(Transfer),  ["",  ALL,   "",     ALL,   "",   "",    "",  ALL,    "cos"]),
         Transfer  => (Some(Remove),    ["",  ALL,   "",     ALL,   ALL,  "",    "",  ALL,    "cos"]),
         Remove    => (Some(Update),    ["",  ALL,   "",     ALL,   "",   "",    "o", ALL,    "cos"]),
         Update    => (Some(Override),  ["",  ALL,   "",     ALL,   "",   "c",   "",  ALL,    "cos"]),
-        Override  => (Some(Grow),      ["",  ALL,   "",     ALL,   "",   "c",   "o", ALL,    "cos"]),
+        Override  => (Some(Adopt),     ["",  ALL,   "",     ALL,   "",   "c",   "o", ALL,    "cos"]),
+        Adopt     => (Some(Grow),      ["",  "",    "",     "",    "",   "",    "o", ALL,    "cos"]),
         Grow      => (Some(Configure), ["",  ALL,   "",     ALL,   ALL,  "c",   "",  ALL,    "cos"]),
         Configure => (None,            ["",  ALL,   "",     "",    "",   "",    "",  "",     "cos"]),
     }

@@ -27,7 +27,7 @@ pub async fn adopt(
     let reason = reason(&request.reason)?;
 
     let repository = find_active_repository(admin, &name).await?;
-    gate::permit(admin, &operator, Write::Override, repository.id).await?;
+    gate::permit(admin, &operator, Write::Adopt, repository.id).await?;
     let from = find_fileserver(admin, &request.from).await?;
     let replicas = repositories::replicas_of(&admin.db, &[repository.id]).await?;
     let is_readable = replicas.iter().any(|replica| {

@@ -24,7 +24,7 @@ use trued_model::placement::NewRepository;
 use trued_model::refname::is_valid_ref;
 use trued_model::wire::content::{Answer, ContentQuery};
 use trued_model::wire::push::RefName;
-use trued_model::write_gate::Write;
+use trued_model::write_gate::{Actor, Write};
 use trued_replication::creation::CreateError;
 use trued_replication::creation::fork::ForkError;
 
@@ -40,7 +40,7 @@ pub async fn create(
     request: ForkRepositoryRequest,
 ) -> Result<ChangeResponse, AdminError> {
     // The fork asks too, but a dry run would not.
-    gate::permit_name(admin, &operator, Write::Create, &request.name, None).await?;
+    gate::permit_name(admin, Actor::Client, Write::Create, &request.name, None).await?;
     check_request(admin, &request).await?;
     let source = find_active_repository(admin, &source).await?;
     let notice = strict_rule_notice(admin, &source, &request).await?;
@@ -70,7 +70,7 @@ pub async fn create(
             source: source.id,
             name: name.clone(),
             branch: branch.map(str::to_owned),
-            operator: operator.clone(),
+            actor: operator.name.clone(),
             reason: reason.as_deref().map(|reason| truncate(reason, MAX_REASON_BYTES)),
             replication_factor,
             labels,

@@ -20,8 +20,8 @@ use trued_model::humanize::format_count;
 use trued_model::id::RepositoryId;
 use trued_model::lfs::LfsState;
 use trued_model::operator::Operator;
+use trued_model::write_gate::Permit;
 use trued_model::write_gate::Write;
-use trued_model::write_gate::{Actor, Permit};
 use trued_object_store::StoreError;
 use trued_object_store::lfs::{LfsObject, LfsOid, LfsStore};
 use trued_runtime::body::{ByteStream, drain};
@@ -40,11 +40,12 @@ const PURGE_TIME: Duration = Duration::from_secs(5);
 /// object, so that the rest of an import or restore succeeds.
 pub async fn upload(
     admin: &Admin,
+    operator: Operator,
     name: String,
     query: LfsUploadQuery,
     body: ByteStream,
 ) -> Result<ChangeResponse, AdminError> {
-    let admitted = match admit(admin, &name, &query).await {
+    let admitted = match admit(admin, &operator, &name, &query).await {
         Ok(admitted) => admitted,
         Err(problem) => {
             drain(body).await;
@@ -113,6 +114,7 @@ struct UploadTarget<'a> {
 /// Does everything that precedes reading the body. Returns `None` if the object was purged.
 async fn admit<'a>(
     admin: &'a Admin,
+    operator: &Operator,
     name: &str,
     query: &LfsUploadQuery,
 ) -> Result<Option<UploadTarget<'a>>, AdminError> {
@@ -124,7 +126,7 @@ async fn admit<'a>(
     let memory =
         MemoryBudget::process().reserve_within(&Client::default(), needed, MEMORY_TIMEOUT).await?;
 
-    let mut write = Write::Configure;
+    let mut write = if query.restored_from.is_some() { Write::Restore } else { Write::Configure };
     for id in [repository].into_iter().chain(query.restored_from.map(RepositoryId)) {
         let records = lfs::find(&admin.db, id, vec![oid.to_string()]).await?;
         // The store remembers a purge that a restored database has forgotten.
@@ -138,7 +140,7 @@ async fn admit<'a>(
             write = Write::Grow;
         }
     }
-    let permit = gate::permit(admin, Actor::Operator, write, repository).await?;
+    let permit = gate::permit(admin, operator, write, repository).await?;
     Ok(Some(UploadTarget { store, permit, object, memory }))
 }
 

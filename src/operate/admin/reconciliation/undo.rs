@@ -161,7 +161,13 @@ pub async fn undo(
     let mut response =
         UndoGoalResponse { next, earlier: earlier.len() as u64, ..UndoGoalResponse::default() };
     let change = Change::new(&admin.db, &operator.name, reason.as_deref(), dry_run);
-    let mut undo = GoalUndo { admin, change, goal: &goal, undeleted: BTreeSet::new() };
+    let mut undo = GoalUndo {
+        admin,
+        actor: Actor::from(&operator),
+        change,
+        goal: &goal,
+        undeleted: BTreeSet::new(),
+    };
     // Newest first, so that a repository that was changed repeatedly ends in its original state.
     while let Some(action) = selected.pop() {
         let obstacle = match assess(&action) {
@@ -228,6 +234,7 @@ fn check_is_stopped(
 /// The reversals of one request.
 struct GoalUndo<'a> {
     admin: &'a Admin,
+    actor: Actor,
     change: Change,
     goal: &'a str,
     /// By name, which lets a dry run predict that a name will be taken.
@@ -251,7 +258,7 @@ impl GoalUndo<'_> {
             ReversalKind::Undelete => {
                 let db = &self.admin.db;
                 let permit =
-                    write_gate::permit_name(db, Write::Undelete, Actor::Operator, name, Some(id));
+                    write_gate::permit_name(db, Write::Undelete, self.actor, name, Some(id));
                 let permit =
                     permit.await?.map_err(|refusal| DatabaseError::Rejected(refusal.reason))?;
                 if dry_run {

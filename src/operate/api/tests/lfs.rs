@@ -31,7 +31,13 @@ async fn drains_body_if_purge_lookup_fails() {
         Ok::<_, std::io::Error>(bytes::Bytes::from("x"))
     });
     let query = LfsUploadQuery { oid: "a".repeat(64), size: ByteSize::new(1), restored_from: None };
-    let uploading = Box::pin(upload(&fixture.api.admin, "a".to_owned(), query, body.boxed()));
+    let uploading = Box::pin(upload(
+        &fixture.api.admin,
+        trued_model::operator::Operator::local(),
+        "a".to_owned(),
+        query,
+        body.boxed(),
+    ));
     let message = uploading.await.unwrap_err().message;
     assert!(message.starts_with("cannot store LFS object"), "{message}");
     assert!(was_read.load(Ordering::SeqCst));

@@ -57,7 +57,7 @@ pub enum BackupSubcommand {
     /// Restore one repository or all from the backup store.
     ///
     /// Each repository is verified in a temporary directory (TMPDIR) and then imported; --dry-run
-    /// stops after the verification. Run the command again to resume.
+    /// stops after the verification. Run the command again to resume. Requires the admin role.
     #[command(after_help = examples(&[
         "trued backup restore team/site --at 2026-03-01T08:00:00Z --name team/old",
         "trued backup restore --all --from s3://backups/trued",

@@ -67,7 +67,6 @@ pub struct ForkOptions<'a> {
     pub branch: Option<&'a [u8]>,
     pub hidden_refs: &'a HiddenRefs,
     pub user: &'a str,
-    pub actor: Actor,
     /// For the audit log.
     pub reason: Option<&'a str>,
     /// Whether it counts towards [`RepositoryCreator::quota`] even if it succeeds.
@@ -123,8 +122,8 @@ struct PendingFork<'a> {
     /// Empty for a fork of all branches.
     branch: String,
     refs: RefListing,
-    /// What every replica must have.
     permit: Permit<String>,
+    /// What every replica must have.
     checksum: Checksum,
     siblings: Siblings,
     /// Whether it was placed without regard to where its objects are.
@@ -148,8 +147,9 @@ impl RepositoryCreator {
         options: &ForkOptions<'_>,
     ) -> Result<Repository, ForkError> {
         let db = &self.database;
-        let ForkOptions { actor, name, .. } = *options;
-        let permit = write_gate::permit_name(db, Write::Create, actor, name, None).await??;
+        // An admin's fork is no restore either, so it waits for one like a client's.
+        let permit =
+            write_gate::permit_name(db, Write::Create, Actor::Client, options.name, None).await??;
         let client = Client::new(options.user, Client::default().address);
         let selection = refs::selection(options.branch, options.hidden_refs)?;
         let source = read_source(coordinator, options.source, &client, &selection).await?;

@@ -157,7 +157,6 @@ impl Fixture {
 
     fn options(&self) -> ForkOptions<'_> {
         ForkOptions {
-            actor: Actor::Client,
             source: self.source,
             name: "fork",
             branch: None,

@@ -16,7 +16,6 @@ use trued_model::permissions::ANONYMOUS_USER;
 use trued_model::permissions::matches_glob;
 use trued_model::refusal::Refusal;
 use trued_model::wire::content::{GitBytes, Page, Paged};
-use trued_model::write_gate::Actor;
 use trued_replication::creation::fork::{ForkAccessCheck, ForkOptions};
 use trued_replication::push::{AccessCheck as _, authorizer_unavailable};
 
@@ -114,7 +113,6 @@ impl ContentSession {
                 branch: branch.as_ref().map(|branch| branch.0.as_slice()),
                 hidden_refs: &dispatcher.settings.hide_refs,
                 user: &user,
-                actor: Actor::Client,
                 reason: Some("forked through the content API"),
                 is_charged: right.is_charged(),
                 replication_factor: None,
