@@ -12,8 +12,6 @@ ALTER TABLE components ADD COLUMN certificate_seen_at BIGINT;
 -- The level and the codes that webhooks last heard of, separated by spaces.
 ALTER TABLE fleet_settings ADD COLUMN announced_health TEXT NOT NULL DEFAULT 'HEALTH_OK';
 
---- What each owner stores. The owner is the first segment of a repository's name.
----
 --- - `owner`, `repositories`: the owner and the number of its repositories that are not removed
 --- - `git_bytes`, `lfs_bytes`: the size of one replica of each, and of their LFS objects. A fork
 ---   counts only its own bytes

@@ -91,7 +91,14 @@ fn raising_the_limit_or_freeing_space_lifts_the_refusal() {
         git_client_ok(&up.sources().join("big"), &["push", &url, "main:big"]);
         run_ok(up, "repo remove acme/site --yes --reason test");
         wait_until_refusing(up, true);
-        run_ok(up, "policy set goals.removals-finish.param.retention=1s --reason test");
+        let set = "policy set goals.removals-finish.param.retention=1s --yes --reason test";
+        wait_until("the shorter retention is confirmed", secs(60), || {
+            let plan = output_text(&run(up, set));
+            let count =
+                plan.split("--confirm ").nth(1).and_then(|rest| rest.split_whitespace().next());
+            let output = run(up, &format!("{set} --confirm {}", count.ok_or(&plan)?));
+            if output.status.success() { Ok(()) } else { Err(output_text(&output)) }
+        });
         wait_until_refusing(up, false);
     });
 }
