@@ -94,8 +94,10 @@ fn raising_the_limit_or_freeing_space_lifts_the_refusal() {
         let set = "policy set goals.removals-finish.param.retention=1s --yes --reason test";
         wait_until("the shorter retention is confirmed", secs(60), || {
             let plan = output_text(&run(up, set));
-            let count =
-                plan.split("--confirm ").nth(1).and_then(|rest| rest.split_whitespace().next());
+            let count = plan
+                .split("--confirm ")
+                .nth(1)
+                .and_then(|rest| rest.split([';', ' ', '\n']).next());
             let output = run(up, &format!("{set} --confirm {}", count.ok_or(&plan)?));
             if output.status.success() { Ok(()) } else { Err(output_text(&output)) }
         });
