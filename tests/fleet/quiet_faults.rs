@@ -15,6 +15,7 @@ use trued_testkit::up::replica_path;
 const IDLE_REPOSITORIES: usize = 300;
 /// The time within which rot in an idle replica is noticed.
 const SCRUB_AGE: Duration = secs(30 * 24 * 3_600);
+const THREE_HEARTBEATS: Duration = secs(6);
 
 /// Audits the fleet before and after the faults. `schedule` is the interval between evaluations.
 pub fn run(fleet: &ChaosFleet, model: &Model, audit: &mut HealthAudit, schedule: Duration) {
@@ -46,6 +47,16 @@ pub fn delete_packs(directory: &Path) {
 /// A running process cannot go back in time, so the database goes ahead of `fs-1` instead: it has
 /// compared later changes, among them new replicas.
 fn return_to_snapshot(fleet: &ChaosFleet) {
+    // The comparison that follows a recent push would overwrite the forged generation, because
+    // the controller starts it from the one that it remembers.
+    let generation = "SELECT inventory_generation FROM fileservers WHERE name = 'fs-1'";
+    trued_testkit::wait_until("comparisons of fs-1 have ended", secs(120), || {
+        let before = fleet.database.query(generation);
+        std::thread::sleep(THREE_HEARTBEATS);
+        let after = fleet.database.query(generation);
+        if before == after { Ok(()) } else { Err(after) }
+    });
+
     let add_replicas = r"
         INSERT INTO replicas (repository_id, fileserver_id, state, version, checksum, checksum_key,
                               in_sync, bytes, verified_at, scrubbed_at, state_since)
