@@ -139,6 +139,10 @@ fn losing_any_zone_keeps_repositories_available_and_copies_nothing() {
         test.fleet.restart_agent(zone + 3);
         test.fleet.wait_until_countable();
         test.wait_until("the zone has caught up, and the router uses it", || {
+            // Only a request ends a fileserver's probation on the router.
+            for name in NAMES {
+                git_client_ok(directory.path(), &["ls-remote", &test.url(name)]);
+            }
             test.evaluate(&["replicas-match".to_owned()])
                 && test.query("SELECT state FROM replicas WHERE NOT in_sync").is_empty()
                 && http_get(&router.metrics, "/metrics")
