@@ -188,6 +188,7 @@ pub async fn awaits_refill(db: &Database) -> Result<bool> {
 /// First and requested backups are due without a time, so a sample of each is dated: a first one by
 /// its oldest replica, and a request by its finding or the last backup, whichever is later.
 pub async fn oldest_unsaved_change(db: &Database) -> Result<Option<Timestamp>> {
+    // With `= 0`, PostgreSQL drops the order, and may scan the table instead of the index.
     db.read(
         r"/* backups::oldest_unsaved_change */
           SELECT min(since)
@@ -198,7 +199,7 @@ pub async fn oldest_unsaved_change(db: &Database) -> Result<Option<Timestamp>> {
                   SELECT (SELECT min(state_since) FROM replicas WHERE repository_id = unsaved.id)
                     FROM (SELECT id
                             FROM repositories
-                           WHERE backup_due_since = 0
+                           WHERE backup_due_since BETWEEN 0 AND 0
                            ORDER BY backup_due_since
                            LIMIT 100) AS unsaved
                    UNION ALL
