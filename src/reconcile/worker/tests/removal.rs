@@ -532,8 +532,10 @@ on_each_engine! {
     // Runs in CI.
     async fn good_copy_is_purged_only_after_a_recent_full_check_of_another(scratch) {
         let mut fleet = over_replicated(scratch).await;
-        let stale = "UPDATE replicas SET scrubbed_at = (SELECT now FROM clock) - 90000000 \
-                     RETURNING repository_id";
+        let stale = r"
+            UPDATE replicas
+               SET scrubbed_at = (SELECT now FROM clock) - 90000000
+            RETURNING repository_id";
         fleet.query_i64(stale).await;
         fleet.enqueue(Step::Remove, None, 4).await;
         assert_eq!(fleet.run_until_idle().await.outcome, "succeeded");
