@@ -239,7 +239,8 @@ pub async fn record_states(
 }
 
 /// Writes tombstones. A repair then deletes the copies.
-pub async fn purge(db: &dyn Transactional, id: RepositoryId, oids: &[String]) -> Result<()> {
+pub async fn purge(db: &dyn Transactional, permit: Permit, oids: &[String]) -> Result<()> {
+    let id = permit.id();
     let sql = r"/* lfs::purge */
         INSERT INTO lfs_objects (repository_id, oid, bytes, state, checked_at)
         VALUES ($1, $2, 0, 'purging', (SELECT now FROM clock))

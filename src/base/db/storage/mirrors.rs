@@ -5,6 +5,7 @@ use std::time::Duration;
 use trued_model::id::RepositoryId;
 use trued_model::mirror::RefPatterns;
 use trued_model::recovery_key::Sealed;
+use trued_model::write_gate::Permit;
 use trued_model::{Millis, Timestamp};
 
 use super::records;
@@ -111,9 +112,10 @@ pub async fn credentials(db: &Database, mirror: &Mirror) -> Result<Option<Sealed
 /// Makes a repository a mirror or changes its settings. A pull is due at once.
 pub async fn set(
     db: &dyn Transactional,
-    id: RepositoryId,
+    permit: Permit,
     settings: MirrorSettings<'_>,
 ) -> Result<()> {
+    let id = permit.id();
     let mut tx = Tx::begin(db).await?;
     records::mark_changed(&mut tx, &[id]).await?;
     tx.query(
@@ -163,7 +165,8 @@ pub async fn set(
 }
 
 /// Makes a pull due now. A pull that is already running does not satisfy the request.
-pub async fn request_pull(db: &Database, id: RepositoryId) -> Result<()> {
+pub async fn request_pull(db: &Database, permit: Permit) -> Result<()> {
+    let id = permit.id();
     let mut tx = Tx::begin(db).await?;
     tx.query(
         r"/* mirrors::request_pull */
@@ -180,7 +183,8 @@ pub async fn request_pull(db: &Database, id: RepositoryId) -> Result<()> {
 }
 
 /// Stops mirroring and deletes the credentials.
-pub async fn remove(db: &dyn Transactional, id: RepositoryId) -> Result<()> {
+pub async fn remove(db: &dyn Transactional, permit: Permit) -> Result<()> {
+    let id = permit.id();
     let mut tx = Tx::begin(db).await?;
     records::mark_changed(&mut tx, &[id]).await?;
     tx.query(

@@ -8,6 +8,7 @@ use sqlx::types::Json;
 use trued_model::Timestamp;
 use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::record::RecordedPrune;
+use trued_model::write_gate::Permit;
 
 use super::backups::{self, BackupKind};
 use super::guards::{WriteOutcome, lock_and_check};
@@ -17,8 +18,8 @@ use crate::report::rows::PendingPruneState;
 use crate::{Database, Result, repository_lock};
 
 /// Records a request and starts a new backup chain. `goals` names the goals whose repair prunes.
-pub async fn request(db: &dyn Transactional, id: RepositoryId, goals: &[String]) -> Result<()> {
-    retry_conflicts(|| try_request(db, id, goals)).await
+pub async fn request(db: &dyn Transactional, permit: Permit, goals: &[String]) -> Result<()> {
+    retry_conflicts(|| try_request(db, permit.id(), goals)).await
 }
 
 async fn try_request(db: &dyn Transactional, id: RepositoryId, goals: &[String]) -> Result<()> {

@@ -86,7 +86,7 @@ impl Parent {
     }
 
     async fn purge_at_version_2(&self, db: &Database) {
-        prunes::request(db, self.id, &[]).await.unwrap();
+        prunes::request(db, Permit::for_repair(self.id), &[]).await.unwrap();
         execute(db, "UPDATE prune_requests SET version = 2").await;
     }
 }
@@ -202,7 +202,7 @@ on_each_engine! {
     async fn a_purge_is_pending_until_the_replicas_of_an_earlier_fork_are_deleted(db) {
         let parent = Parent::new(db).await;
         let id = parent.begin(db, "a").await.unwrap();
-        prunes::request(db, parent.id, &[]).await.unwrap();
+        prunes::request(db, Permit::for_repair(parent.id), &[]).await.unwrap();
         let unfinished = prunes::unfinished_forks(db, parent.id).await.unwrap();
         assert_eq!(unfinished.len(), 0, "it has only what the purge keeps");
 
@@ -265,11 +265,11 @@ on_each_engine! {
             lfs::record_stored(db, Permit::for_repair(parent.id), oid, ByteSize::new(1)).await.unwrap();
         }
         let id = parent.begin(db, "a").await.unwrap();
-        lfs::purge(db, parent.id, &oids[1..]).await.unwrap();
+        lfs::purge(db, Permit::for_repair(parent.id), &oids[1..]).await.unwrap();
         assert_eq!(parent.finish(db, id, "1", &oids).await, ForkOutcome::SourceChanged);
 
         // A purge deletes nothing that the refs of its own version reach.
-        prunes::request(db, parent.id, &[]).await.unwrap();
+        prunes::request(db, Permit::for_repair(parent.id), &[]).await.unwrap();
         assert!(matches!(parent.finish(db, id, "1", &oids[..1]).await, ForkOutcome::Created(_)));
         assert_eq!(lfs::page(db, id, "", 10).await.unwrap().len(), 1);
 

@@ -33,7 +33,7 @@ on_each_engine! {
 
     async fn a_purged_object_is_never_recorded_as_intact(db) {
         let id = create(db).await;
-        lfs::purge(db, id, &["x".to_owned()]).await.unwrap();
+        lfs::purge(db, Permit::for_repair(id), &["x".to_owned()]).await.unwrap();
         lfs::record_states(db, id, &[(&record(db, id).await, LfsState::Purged)]).await.unwrap();
         lfs::record_unchecked(db, id, &[LfsRecord::unchecked("x".to_owned(), ByteSize::new(1))])
             .await

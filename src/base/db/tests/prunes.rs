@@ -2,6 +2,7 @@
 
 use trued_model::Timestamp;
 use trued_model::id::RepositoryId;
+use trued_model::write_gate::Permit;
 
 use super::{execute, fileservers, next_tick, on_each_engine, repository};
 use crate::Database;
@@ -19,12 +20,12 @@ on_each_engine! {
         let id = repo.id;
         let epoch = repo.repair_epoch;
         assert_eq!(prunes::last(db, id).await.unwrap(), None);
-        prunes::request(db, id, &[]).await.unwrap();
+        prunes::request(db, Permit::for_repair(id), &[]).await.unwrap();
         let first = prunes::last(db, id).await.unwrap().unwrap();
         let all = prunes::pending(db, id).await.unwrap();
         assert_eq!(all.iter().map(|row| row.has_copy).collect::<Vec<_>>(), [true, true, false]);
         next_tick(db).await;
-        prunes::request(db, id, &[]).await.unwrap();
+        prunes::request(db, Permit::for_repair(id), &[]).await.unwrap();
         prunes::finish(db, id, on[0], epoch, first).await.unwrap();
         assert_eq!(pending(db, id).await, 3, "a prune does not count for a later request");
 
@@ -51,7 +52,7 @@ on_each_engine! {
             SELECT id, 1, backup_changes
               FROM repositories";
         execute(db, old).await;
-        prunes::request(db, id, &[]).await.unwrap();
+        prunes::request(db, Permit::for_repair(id), &[]).await.unwrap();
         let new = r"
             INSERT INTO backup_chains (repository_id, chain, base_changes)
             SELECT id, 2, backup_changes

@@ -661,7 +661,7 @@ on_each_engine! {
                 allow_unauthenticated: false,
                 replaces_version: Some(version),
             };
-            rewind::request(db, id, &request, &[]).await.unwrap();
+            rewind::request(db, Permit::for_repair(id), &request, &[]).await.unwrap();
         };
         let commit = async |push| {
             pushes::commit(db, push, &test_checksum(2), &on, ByteSize::ZERO).await.unwrap()
@@ -717,8 +717,8 @@ on_each_engine! {
         };
         let stale = Adoption { epoch: epoch - 1, ..adoption.clone() };
         assert!(!pushes::adopt(db, &stale).await.unwrap(), "a stale epoch cannot adopt");
-        pushes::request_adoption(db, id, on[0]).await.unwrap();
-        pushes::request_adoption(db, id, on[1]).await.unwrap();
+        pushes::request_adoption(db, Permit::for_repair(id), on[0]).await.unwrap();
+        pushes::request_adoption(db, Permit::for_repair(id), on[1]).await.unwrap();
         assert_eq!(pushes::pending_adoption(db, id).await.unwrap(), Some(on[1]));
         // No healthy replica remains, and a backup has replaced the corrupt one.
         execute(

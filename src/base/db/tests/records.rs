@@ -100,14 +100,14 @@ on_each_engine! {
             interval: Duration::from_mins(7),
             credentials: Some(&sealed),
         };
-        mirrors::set(db, id, settings).await.unwrap();
+        mirrors::set(db, Permit::for_repair(id), settings).await.unwrap();
         check(true).await;
         let mirrored = load(db, id).await.unwrap();
-        mirrors::remove(db, id).await.unwrap();
+        mirrors::remove(db, Permit::for_repair(id)).await.unwrap();
         check(true).await;
-        lfs::purge(db, id, &["ab".repeat(32)]).await.unwrap();
+        lfs::purge(db, Permit::for_repair(id), &["ab".repeat(32)]).await.unwrap();
         check(false).await;
-        prunes::request(db, id, &[]).await.unwrap();
+        prunes::request(db, Permit::for_repair(id), &[]).await.unwrap();
         check(false).await;
         repositories::rename(db, id, &Permit::for_repair("b".to_owned())).await.unwrap();
         check(false).await;

@@ -133,7 +133,7 @@ on_each_engine! {
                 2 => drop(repositories::remove(db, Permit::for_repair(id)).await),
                 3 => drop(repositories::undelete(db, id, &Permit::for_repair(name.clone())).await),
                 4 | 5 => drop(lfs::record_stored(db, Permit::for_repair(id), &oid, size).await),
-                6 => lfs::purge(db, id, &[oid]).await.unwrap(),
+                6 => lfs::purge(db, Permit::for_repair(id), &[oid]).await.unwrap(),
                 7 => {
                     owners::fold_changes(db).await.unwrap();
                     let counted = "SELECT value FROM counters WHERE name = 'owners'";

@@ -27,7 +27,7 @@ pub async fn adopt(
     let reason = reason(&request.reason)?;
 
     let repository = find_active_repository(admin, &name).await?;
-    gate::permit(admin, &operator, Write::Adopt, repository.id).await?;
+    let permit = gate::permit(admin, &operator, Write::Adopt, repository.id).await?;
     let from = find_fileserver(admin, &request.from).await?;
     let replicas = repositories::replicas_of(&admin.db, &[repository.id]).await?;
     let is_readable = replicas.iter().any(|replica| {
@@ -51,7 +51,7 @@ pub async fn adopt(
         let detail =
             json!({ "id": repository.id, "from": from.name, "version": repository.version });
         let db = change.audited(AuditAction::RepoAdopt, &repository.name, detail);
-        pushes::request_adoption(&db, repository.id, from.id).await?;
+        pushes::request_adoption(&db, permit, from.id).await?;
         admin.trigger.raise(GoalEvent::Requested);
         let message = format!(
             "{}'s replica of {} will become authoritative after a worker fences all replicas; \

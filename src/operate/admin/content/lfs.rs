@@ -184,7 +184,6 @@ pub async fn purge(
     name: String,
     request: PurgeLfsRequest,
 ) -> Result<ChangeResponse, AdminError> {
-    gate::check_configurable(admin).await?;
     let reason = reason(&request.reason)?;
     if !(1..=MAX_PURGED_OBJECTS).contains(&request.oids.len()) {
         let message = format!("a purge takes 1 to {MAX_PURGED_OBJECTS} LFS object IDs");
@@ -196,6 +195,7 @@ pub async fn purge(
     let repository = find_repository(admin, &name).await?;
     let id = repository.id;
     let name = &repository.name;
+    let permit = gate::permit(admin, &operator, Write::Configure, id).await?;
     require_objects(admin, id, name, &oids).await?;
 
     let objects = format_count(oids.len(), "LFS object");
@@ -211,7 +211,7 @@ pub async fn purge(
         let texts: Vec<_> = oids.iter().map(LfsOid::to_string).collect();
         let detail = json!({ "id": id, "oids": texts });
         let db = change.audited(AuditAction::RepoPurgeLfs, name, detail);
-        lfs::purge(&db, id, &texts).await?;
+        lfs::purge(&db, permit, &texts).await?;
         admin.trigger.raise(GoalEvent::LfsChanged);
         // A router without the database serves what the store has, so do not wait for a worker.
         if let Some(store) = &admin.lfs {

@@ -98,7 +98,7 @@ pub async fn add(
             .hint("use `trued mirror set`; to change the URL, first run `trued mirror remove`"));
     }
 
-    gate::permit(admin, &operator, Write::Grow, repository.id).await?;
+    let permit = gate::permit(admin, &operator, Write::Grow, repository.id).await?;
     let notice = recovery::notice(admin, &[repository.id]).await?;
     let has_refs = Some(!admin.storage.is_empty(repository.id).await?);
     let preview = async {
@@ -119,7 +119,7 @@ pub async fn add(
         let db = change.audited(AuditAction::MirrorAdd, name, detail);
         let credentials = credentials.as_ref();
         let settings = MirrorSettings { url: url.as_str(), refs: &refs, interval, credentials };
-        mirrors::set(&db, repository.id, settings).await?;
+        mirrors::set(&db, permit, settings).await?;
         admin.storage.deliver_records(repository.id..=repository.id).await;
         admin.trigger.raise(GoalEvent::Requested);
         let message = format!("{name} is now a mirror of {url}; a pull is due{notice}");
@@ -136,8 +136,8 @@ pub async fn set(
     name: String,
     request: SetMirrorRequest,
 ) -> Result<ChangeResponse, AdminError> {
-    gate::check_configurable(admin).await?;
     let mirror = find(admin, &name).await?;
+    let permit = gate::permit(admin, &operator, Write::Configure, mirror.repository_id).await?;
     let name = &mirror.name;
     let url = parse_url(&mirror.url)?;
     let credentials = match &request.credentials {
@@ -159,7 +159,7 @@ pub async fn set(
         let db = change.audited(AuditAction::MirrorSet, name, detail);
         let credentials = credentials.as_ref();
         let settings = MirrorSettings { url: &mirror.url, refs: &refs, interval, credentials };
-        mirrors::set(&db, mirror.repository_id, settings).await?;
+        mirrors::set(&db, permit, settings).await?;
         admin.trigger.raise(GoalEvent::Requested);
         Ok(changed(format!("changed mirror {name}; a pull is due{notice}")))
     };
@@ -169,8 +169,8 @@ pub async fn set(
 /// Makes a pull due now. Not audited, because a forge may call it for every push.
 pub async fn sync(admin: &Admin, name: String) -> Result<ChangeResponse, AdminError> {
     let mirror = find(admin, &name).await?;
-    gate::permit(admin, Actor::Operator, Write::Grow, mirror.repository_id).await?;
-    mirrors::request_pull(&admin.db, mirror.repository_id).await?;
+    let permit = gate::permit(admin, Actor::Operator, Write::Grow, mirror.repository_id).await?;
+    mirrors::request_pull(&admin.db, permit).await?;
     admin.trigger.raise(GoalEvent::Requested);
     Ok(changed(format!("a pull of {} is due", mirror.name)))
 }
@@ -182,15 +182,15 @@ pub async fn remove(
     name: String,
     request: RemoveMirrorRequest,
 ) -> Result<ChangeResponse, AdminError> {
-    gate::check_configurable(admin).await?;
     let Mirror { repository_id, name, url, .. } = find(admin, &name).await?;
+    let permit = gate::permit(admin, &operator, Write::Configure, repository_id).await?;
     let change = Change::new(&admin.db, &operator.name, request.reason.as_deref(), request.dry_run);
     let preview = format!("{name} would stop mirroring {url} and accept pushes");
     let notice = recovery::notice(admin, &[repository_id]).await?;
     let write = async {
         let detail = json!({ "url": url });
         let db = change.audited(AuditAction::MirrorRemove, &name, detail);
-        mirrors::remove(&db, repository_id).await?;
+        mirrors::remove(&db, permit).await?;
         let message = format!("{name} no longer mirrors {url} and accepts pushes{notice}");
         Ok(changed(message))
     };

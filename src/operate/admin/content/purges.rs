@@ -18,6 +18,7 @@ use trued_model::humanize::{format_count, format_duration};
 use trued_model::id::RepositoryId;
 use trued_model::operator::Operator;
 use trued_model::step::Step;
+use trued_model::write_gate::Write;
 
 /// Requests the purge and returns without waiting.
 pub async fn request(
@@ -26,10 +27,10 @@ pub async fn request(
     name: String,
     request: PurgeUnreachableRequest,
 ) -> Result<ChangeResponse, AdminError> {
-    gate::check_configurable(admin).await?;
     let reason = reason(&request.reason)?;
     let repository = find_repository(admin, &name).await?;
     let id = repository.id;
+    let permit = gate::permit(admin, &operator, Write::Configure, id).await?;
     let name = &repository.name;
     if repository.removed_at.is_some() {
         return Err(AdminError::refused(format!("cannot purge repository {id}: it was removed"))
@@ -60,7 +61,7 @@ pub async fn request(
     let write = async {
         let detail = json!({ "id": id, "version": repository.version });
         let db = change.audited(AuditAction::RepoPurgeUnreachable, name, detail);
-        prunes::request(&db, id, &goals).await?;
+        prunes::request(&db, permit, &goals).await?;
         admin.trigger.raise(GoalEvent::Requested);
         let message = format!("purge of the unreachable objects of {name} requested{forks}");
         Ok(changed(message))

@@ -23,6 +23,7 @@ use trued_model::goal::GoalEvent;
 use trued_model::humanize::format_duration;
 use trued_model::operator::Operator;
 use trued_model::step::Step;
+use trued_model::write_gate::Write;
 
 const MAX_LISTED_PUSHES: i64 = 50;
 
@@ -37,7 +38,7 @@ pub async fn request(
     let point: PointId = request.point.parse().map_err(AdminError::bad_request)?;
     let repository = find_active_repository(admin, &name).await?;
     let Repository { id, version, ref name, .. } = repository;
-    gate::check_configurable(admin).await?;
+    let permit = gate::permit(admin, &operator, Write::Configure, id).await?;
 
     let refusal = |why: &str| AdminError::refused(format!("cannot restore {name} in place: {why}"));
     let goals = goals_with_step(admin, Step::Restore);
@@ -70,7 +71,7 @@ pub async fn request(
         let backup_point = point.to_string();
         let row =
             RewindRequest { backup_point, allow_unauthenticated, replaces_version: Some(version) };
-        rewind::request(&db, id, &row, &goals).await?;
+        rewind::request(&db, permit, &row, &goals).await?;
         admin.trigger.raise(GoalEvent::Requested);
         Ok(changed(format!("restoring {name} to point {point}\n{loss}")))
     };

@@ -160,7 +160,7 @@ async fn repository_page_shows_push_log_mirror_and_backups() {
             interval: Duration::from_mins(5),
             credentials: None,
         };
-        mirrors::set(db, id, settings).await.unwrap();
+        mirrors::set(db, Permit::for_repair(id), settings).await.unwrap();
         mirrors::record_error(db, id, "connection refused").await.unwrap();
         let page = get(&fixture, "/repositories/a").await;
         let mirror = section(&page, "mirror");

@@ -95,7 +95,7 @@ impl<'a> RepositoryLfs<'a> {
         let known_purges = self.oids(LfsState::is_purged);
         let new_purges: Vec<_> = purged.difference(&known_purges).map(LfsOid::to_string).collect();
         for oids in new_purges.chunks(ROWS_PER_TRANSACTION) {
-            lfs::purge(self.db(), self.id, oids).await?;
+            lfs::purge(self.db(), Permit::for_repair(self.id), oids).await?;
         }
 
         let mut unknown = Vec::new();

@@ -141,7 +141,7 @@ on_each_engine! {
         for content in ["secret", "only live", "only backed up"] {
             lfs.add(content).await;
         }
-        lfs::purge(lfs.fleet.db(), lfs.fleet.repository.id, &[oid("secret")]).await.unwrap();
+        lfs::purge(lfs.fleet.db(), Permit::for_repair(lfs.fleet.repository.id), &[oid("secret")]).await.unwrap();
         assert_eq!(lfs.run(Step::ReconcileLfs).await, "succeeded");
         assert_eq!(lfs.state("secret").await, LfsState::Purged);
         assert!(!lfs.live.join(oid("secret")).exists() && !lfs.backup.join(oid("secret")).exists());

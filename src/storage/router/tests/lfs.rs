@@ -249,7 +249,9 @@ async fn a_purged_object_is_neither_served_nor_accepted() {
     };
     lfs.push_content().await;
     let db = lfs.router.scratch.database();
-    trued_db::storage::lfs::purge(db, IT, &[secret.oid.to_string()]).await.unwrap();
+    trued_db::storage::lfs::purge(db, Permit::for_repair(IT), &[secret.oid.to_string()])
+        .await
+        .unwrap();
     assert_refused().await;
 
     // The store remembers a purge that the database has forgotten.
@@ -307,7 +309,7 @@ async fn authorizes_like_git_and_separates_repositories() {
         interval: Duration::from_mins(1),
         credentials: None,
     };
-    mirrors::set(db, IT, mirror).await.unwrap();
+    mirrors::set(db, Permit::for_repair(IT), mirror).await.unwrap();
     for request in [
         lfs.batch("team/new", writer, "upload", stored),
         lfs.request(Method::PUT, &object_path("team/new", stored), writer),

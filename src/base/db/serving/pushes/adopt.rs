@@ -4,6 +4,7 @@
 use trued_model::ByteSize;
 use trued_model::checksum::Checksum;
 use trued_model::id::{FileserverId, RepositoryId};
+use trued_model::write_gate::Permit;
 
 use super::{ClosedState, MAX_EPOCH, advance_version, close_batched, next_epoch};
 use crate::engine::transaction::{Transactional, Tx, retry_conflicts};
@@ -16,9 +17,10 @@ use crate::{Database, Result, webhook_events};
 /// Requests that the replica on `from` become authoritative, replacing any earlier request.
 pub async fn request_adoption(
     db: &dyn Transactional,
-    repository: RepositoryId,
+    permit: Permit,
     from: FileserverId,
 ) -> Result<()> {
+    let repository = permit.id();
     let mut tx = Tx::begin(db).await?;
     tx.query(
         r"/* pushes::request_adoption */

@@ -6,6 +6,7 @@
 use trued_model::ByteSize;
 use trued_model::checksum::Checksum;
 use trued_model::id::RepositoryId;
+use trued_model::write_gate::Permit;
 
 use super::adopt::abort_open_push;
 use super::{advance_version, next_epoch};
@@ -29,10 +30,11 @@ pub struct RewindRequest {
 /// Replaces any earlier request. `goals` names the goals whose repair carries it out.
 pub async fn request(
     db: &dyn Transactional,
-    id: RepositoryId,
+    permit: Permit,
     request: &RewindRequest,
     goals: &[String],
 ) -> Result<()> {
+    let id = permit.id();
     let mut tx = Tx::begin(db).await?;
     tx.query(
         r"/* rewind::request */
