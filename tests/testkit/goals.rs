@@ -12,8 +12,7 @@ use trued_model::revision::RiskKind;
 
 /// Returns the text of a built-in file, such as `repairs/trim.toml`.
 pub fn builtin(path: &str) -> String {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-    std::fs::read_to_string(root.join(path)).expect("read built-in file")
+    trued_revisions::builtin_files().remove(path).expect("no such built-in file")
 }
 
 /// Writes a file below `directory`, creating its parent.
