@@ -11,7 +11,6 @@ use trued_db::engine::schema::SchemaState;
 use trued_db::topology::fleet;
 use trued_model::checksum::ChecksumKey;
 use trued_model::settings::value::mask_url;
-use trued_revisions::BuiltinUpdate;
 use trued_runtime::random;
 
 /// ID of a fleet's first checksum key.
@@ -71,21 +70,6 @@ pub async fn open_with_schema(url: &str) -> anyhow::Result<Database> {
 fn sqlite_path(url: &str) -> Option<&Path> {
     let path = url.strip_prefix("sqlite:")?;
     Some(Path::new(path.strip_prefix("//").unwrap_or(path)))
-}
-
-/// What [`migrate`] changed.
-#[derive(Debug)]
-pub struct Migrated {
-    /// Number of migrations applied.
-    pub applied: usize,
-    pub builtins: BuiltinUpdate,
-}
-
-/// Applies pending migrations, and stores this version's built-in goals and repairs.
-pub async fn migrate(db: &Database) -> anyhow::Result<Migrated> {
-    let applied = db.migrate().await?;
-    let builtins = trued_revisions::store_builtins(db).await?;
-    Ok(Migrated { applied, builtins })
 }
 
 /// Opens a migrated database and returns it with its fleet identity.

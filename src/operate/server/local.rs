@@ -272,7 +272,8 @@ async fn migrate(
     config: &Config,
     data: &DataDirectory,
 ) -> anyhow::Result<trued_db::topology::fleet::FleetIdentity> {
-    for warning in database::migrate(db).await?.builtins.warnings {
+    db.migrate().await?;
+    for warning in trued_revisions::store_builtins(db).await?.warnings {
         tracing::warn!(target: EVENT, "{warning}");
     }
     // A new identity would not match the existing keys and disks.

@@ -13,10 +13,10 @@ use trued_db::access::dashboards_role;
 use trued_db::access::goals_role::RoleStatus;
 use trued_db::engine::schema::SchemaState;
 use trued_model::humanize::format_count;
-use trued_revisions::builtins_are_outdated;
+use trued_revisions::{builtins_are_outdated, store_builtins};
 use trued_server::database::{
-    Migrated, OUTDATED_BUILTINS, ensure_fleet, ensure_goals_role, migrate, newer_schema_error,
-    open, open_with_schema, require_url,
+    OUTDATED_BUILTINS, ensure_fleet, ensure_goals_role, newer_schema_error, open, open_with_schema,
+    require_url,
 };
 
 #[derive(Debug, Args)]
@@ -60,8 +60,11 @@ pub(crate) struct Migration {
 
 /// Applies pending migrations, and creates the fleet ID and the database roles if they are missing.
 pub(crate) async fn apply(db: &Database, config: &Config) -> anyhow::Result<Migration> {
-    let Migrated { applied, builtins } = migrate(db).await?;
+    let applied = db.migrate().await?;
     let fleet = ensure_fleet(db).await?;
+    // Running controllers evaluate the new built-in goals at once, which may read new views.
+    let goals_role = ensure_goals_role(db, config).await?;
+    let builtins = store_builtins(db).await?;
 
     let schema = match applied {
         0 => "the schema is up to date".to_owned(),
@@ -72,7 +75,7 @@ pub(crate) async fn apply(db: &Database, config: &Config) -> anyhow::Result<Migr
         lines.push(format!("stored the built-in goals and repairs as revision {revision}"));
     }
     lines.extend(builtins.warnings.iter().map(|warning| format!("warning: {warning}")));
-    lines.extend(describe_goals_role(&ensure_goals_role(db, config).await?));
+    lines.extend(describe_goals_role(&goals_role));
     lines.extend(describe_dashboards_role(&dashboards_role::ensure(db).await?));
     Ok(Migration { applied, fleet: fleet.fleet_id, message: lines.join("\n") })
 }
