@@ -15,19 +15,16 @@
 -- SQLite would sort too, unless `reason` is an expression in both branches.
 SELECT d.repository_id, d.bytes, d.due_since,
        CASE WHEN d.due_since < 0 THEN 100 ELSE 40 END AS priority, d.reason,
-       (SELECT COALESCE(max(c.backed_up_at), 0) FROM backup_chains c
+       (SELECT COALESCE(max(c.backed_up_at), 0) FROM backup_details c
          WHERE c.repository_id = d.repository_id) +
        COALESCE((SELECT record_version FROM repositories WHERE id = d.repository_id), 0) AS progress
   FROM (SELECT repository_id, bytes, due_since, reason || '' AS reason,
-               due_since <= (SELECT :now - :delay FROM fleet_settings
-                              WHERE backup_store IS NOT NULL) AS is_due
+               due_since <= (SELECT :now - :delay FROM features WHERE name = 'backups') AS is_due
           FROM due_backups
         UNION ALL
-        SELECT b.repository_id, b.bytes, b.backed_up_at, 'the backup store was emptied or replaced',
-               b.superseded_at IS NULL
-               AND b.backed_up_at < (SELECT backup_store_since FROM fleet_settings
-                                      WHERE backup_store IS NOT NULL)
-               AND (SELECT COALESCE(o.backup_due_since > :now - :delay, TRUE) FROM repositories o
-                     WHERE o.id = b.repository_id)
-          FROM backup_chains b) d
+        SELECT repository_id, bytes, backed_up_at, 'the backup store was emptied or replaced',
+               backed_up_at < (SELECT backup_store_since FROM fleet_status)
+               AND (SELECT COALESCE(p.backup_due_since > :now - :delay, TRUE) FROM repositories p
+                     WHERE p.id = b.repository_id) AND superseded_at IS NULL
+          FROM backup_details b) d
  WHERE d.is_due;

@@ -14,15 +14,14 @@
 -- The conditions are a column, because PostgreSQL would sort a branch that has a WHERE clause
 -- instead of using an index.
 SELECT c.repository_id, c.bytes, c.verified_at, 20 AS priority,
-       COALESCE('trial restore failed: ' || (SELECT max(f.error) FROM backup_chains f
+       COALESCE('trial restore failed: ' || (SELECT max(f.error) FROM backup_details f
                                               WHERE f.repository_id = c.repository_id),
                 'trial restore due') AS reason
   FROM (SELECT repository_id, bytes, verified_at, superseded_at, verified_at < :now - :age AS is_due
-          FROM backup_chains
+          FROM backup_details
         UNION ALL
         SELECT repository_id, bytes, verified_at, superseded_at,
                unverified_points > 0 AND verified_at BETWEEN :now - :age AND :now - :extended_age
-          FROM backup_chains) c
- WHERE c.superseded_at IS NULL
-   AND c.is_due
-   AND EXISTS (SELECT 1 FROM fleet_settings WHERE backup_store IS NOT NULL);
+          FROM backup_details) c
+ WHERE c.superseded_at IS NULL AND c.is_due
+   AND EXISTS (SELECT 1 FROM features WHERE name = 'backups');

@@ -10,10 +10,8 @@
 SELECT r.repository_id, r.fileserver_id, 250 AS priority, r.state, r.state_since,
        CASE r.state WHEN 'creating' THEN 'replica creation was interrupted'
                     ELSE 'replica removal was interrupted' END AS reason
-  FROM replicas r
+  FROM replica_details r
   JOIN repositories p ON p.id = r.repository_id
-  JOIN fileservers f ON f.id = r.fileserver_id
- WHERE r.state <> 'live' AND r.state <> 'leaving' AND p.removed_at IS NULL AND f.health = 'online'
+ WHERE r.state <> 'live' AND r.state <> 'leaving' AND p.removed_at IS NULL AND r.online
    AND r.state_since < :now - :after - p.bytes / 1073741824 * :per_gib
-   AND NOT EXISTS (SELECT 1 FROM attempts a
-                    WHERE a.repository_id = r.repository_id AND a.step <> 'resume');
+   AND (r.attempt_step IS NULL OR r.attempt_step = 'resume');

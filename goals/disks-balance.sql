@@ -17,7 +17,7 @@ WITH disks AS (
     FROM fileserver_status
    WHERE accepts_replicas
 ), progress AS (
-  SELECT EXISTS (SELECT 1 FROM findings WHERE goal = :goal)
+  SELECT EXISTS (SELECT 1 FROM open_findings WHERE goal = :goal)
       OR EXISTS (SELECT 1 FROM evaluations
                   WHERE goal = :goal AND findings > 0 AND started_at > :now - :linger) AS started
 )

@@ -1,6 +1,5 @@
 -- summary:  Evacuated and moved replicas are removed once they are no longer needed.
 -- repair:   evacuate
--- triggers: replica-added, replication-changed, fileserver-changed, repair-finished
 -- severity: routine
 --
 -- Other goals create the replacements first. An abandoned removal has the highest priority, because
@@ -14,6 +13,6 @@ SELECT repository_id, fileserver_id, bytes, replication_factor,
  WHERE state = 'leaving'
     OR (state = 'live' AND intent IN ('evacuate', 'retire'))
     OR (state = 'removing'
-        AND NOT EXISTS (SELECT 1 FROM attempts a
-                         WHERE a.repository_id = r.repository_id
-                           AND a.step = 'remove' AND a.goal <> :goal));
+        AND (SELECT count(*) FROM replica_details d
+              WHERE d.repository_id = r.repository_id
+                AND d.attempt_step = 'remove' AND d.attempt_goal <> :goal) = 0);

@@ -9,7 +9,8 @@
 SELECT q.repository_id, q.fileserver_id, 140 AS priority, q.path, q.bytes, q.since, q.rule,
        'quarantined on a fileserver that ' || q.rule || ' forbids' AS reason
   FROM forbidden_copies q
- WHERE q.fileserver_id IN (SELECT id FROM fileservers WHERE health = 'online')
+ WHERE q.fileserver_id IN (SELECT fileserver_id FROM fileserver_status WHERE health = 'online')
    AND q.allowed_replicas >= q.replication_factor
-   AND q.path = (SELECT min(o.path) FROM quarantine o
-                  WHERE o.repository_id = q.repository_id AND o.fileserver_id = q.fileserver_id);
+   AND (SELECT is_oldest FROM leftover_copies c
+         WHERE c.repository_id = q.repository_id AND c.fileserver_id = q.fileserver_id
+           AND c.path = q.path);

@@ -7,14 +7,10 @@
 --
 -- There is no circuit breaker: the repair only writes verified content, and the loss of a whole
 -- store must not wait for an operator. `progress` shows that new damage is not the old one.
-SELECT o.repository_id, 110 AS priority,
-       min(o.checked_at) AS found_at, max(o.checked_at) AS progress,
-       'LFS objects: ' || count(CASE WHEN o.state = 'missing' THEN 1 END) || ' missing, '
-           || count(CASE WHEN o.state = 'corrupt' THEN 1 END) || ' corrupt, '
-           || count(CASE WHEN o.state = 'purging' THEN 1 END) || ' to purge' AS reason
-  FROM lfs_objects o
- WHERE o.state IN ('missing', 'corrupt', 'purging')
-   AND (o.state = 'purging'
-        OR (SELECT p.removed_at FROM repositories p WHERE p.id = o.repository_id) IS NULL)
-   AND EXISTS (SELECT 1 FROM fleet_settings WHERE lfs_store IS NOT NULL)
- GROUP BY o.repository_id;
+SELECT repository_id, 110 AS priority, min(checked_at) AS found_at, max(checked_at) AS progress,
+       'LFS objects: ' || count(CASE WHEN state = 'missing' THEN 1 END) || ' missing, '
+           || count(CASE WHEN state = 'corrupt' THEN 1 END) || ' corrupt, '
+           || count(CASE WHEN state = 'purging' THEN 1 END) || ' to purge' AS reason
+  FROM lfs_details
+ WHERE state IN ('missing', 'corrupt', 'purging') AND (state = 'purging' OR NOT removed)
+ GROUP BY repository_id;

@@ -14,6 +14,6 @@ SELECT id AS repository_id, lfs_verified_at, lfs_verified_at AS progress, 30 AS 
   FROM repositories
  WHERE lfs_verified_at < (SELECT CASE WHEN lfs_suspect_since > :now - :age THEN lfs_suspect_since
                                       ELSE :now - :age END
-                            FROM fleet_settings
-                           WHERE lfs_store IS NOT NULL)
+                            FROM fleet_status
+                           WHERE lfs_suspect_since IS NOT NULL)
    AND removed_at IS NULL;

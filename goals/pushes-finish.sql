@@ -14,8 +14,7 @@ SELECT u.repository_id, u.router, u.base_version, u.opened_at, u.lease_until,
   JOIN repositories p ON p.id = u.repository_id
  WHERE u.state = 'open' AND p.removed_at IS NULL
    AND (u.lease_until < :now - :after OR u.lease_until > :now + 600000)
-   AND NOT EXISTS (SELECT 1 FROM adoptions a
-                    WHERE a.repository_id = u.repository_id AND a.fileserver_id IS NOT NULL)
+   AND p.id NOT IN (SELECT repository_id FROM adoptions WHERE fileserver_id IS NOT NULL)
 UNION ALL
 SELECT a.repository_id, NULL, p.version, a.requested_at, NULL, 450,
        'an operator requested adoption of a replica'

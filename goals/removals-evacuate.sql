@@ -9,9 +9,9 @@
 SELECT r.repository_id, r.fileserver_id, 140 AS priority, r.bytes,
        CASE WHEN r.in_sync THEN 0 ELSE 1 END AS progress,
        COALESCE(p.removed_name, p.name) || ' was removed but can be undeleted' AS reason
-  FROM fileservers f
- CROSS JOIN replicas r
+  FROM fileserver_status f
+ CROSS JOIN replica_details r
  CROSS JOIN repositories p
- WHERE f.intent = 'evacuate' AND r.fileserver_id = f.id AND p.id = r.repository_id
+ WHERE f.intent = 'evacuate' AND r.fileserver_id = f.fileserver_id AND p.id = r.repository_id
    AND r.state IN ('leaving', 'removing') AND p.removed_at IS NOT NULL
    AND (r.in_sync OR f.health = 'online');

@@ -7,8 +7,8 @@
 -- serve reads, so they stay.
 SELECT r.repository_id, r.fileserver_id, 450 AS priority, p.bytes,
        'out of sync, and its disk has no space for the update' AS reason
-  FROM replicas r
-  JOIN fileservers f ON f.id = r.fileserver_id
+  FROM replica_details r
+  JOIN fileserver_status f ON f.fileserver_id = r.fileserver_id
   JOIN repositories p ON p.id = r.repository_id
  WHERE NOT r.in_sync AND r.state = 'live' AND p.removed_at IS NULL
    AND f.health = 'online' AND f.counts_for_replication

@@ -6,6 +6,7 @@
 
 mod dependencies;
 mod files;
+mod goals;
 mod imports;
 mod metrics;
 #[allow(dead_code, reason = "only the lists are needed")]

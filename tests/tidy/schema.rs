@@ -8,7 +8,7 @@ use crate::published::{PRIVATE, PUBLISHED};
 use crate::reference::assert_current;
 
 /// Returns the text of all migrations, oldest first.
-fn migrations() -> String {
+pub fn migrations() -> String {
     let mut files = list(&["migrations"], ".sql");
     files.sort_by(|a, b| a.path.cmp(&b.path));
     files.into_iter().map(|file| file.text).collect()
@@ -62,7 +62,7 @@ fn describe_view(comment: &str, query: &str) -> String {
 }
 
 /// Lists the columns of a table, each with the comment beside or above it.
-fn describe_table(body: &str) -> String {
+pub fn describe_table(body: &str) -> String {
     let mut text = String::new();
     let mut above = Vec::new();
     for line in body.lines().take_while(|line| !line.starts_with(')')).map(str::trim) {
@@ -81,7 +81,10 @@ fn describe_table(body: &str) -> String {
 }
 
 /// Describes the latest definition of a relation. A table's `---` comment replaces its columns.
-fn describe(sql: &str, name: &str) -> String {
+pub fn describe(sql: &str, name: &str) -> String {
+    if let Some((before, _)) = sql.rsplit_once(&format!(" Documents {name}.")) {
+        return doc_comment(before);
+    }
     if let Some((before, query)) = sql.rsplit_once(&format!(" VIEW {name} AS")) {
         return describe_view(&doc_comment(before), query);
     }

@@ -29,13 +29,20 @@ fn depends_on(goal: &Goal, event: GoalEvent) -> bool {
             || goal.reads("replicas")
             || mentions(&["replica_", "placements", "redundancy"]));
     match event {
-        GoalEvent::RepositoryChanged => is_about_replicas || mentions(&["repositor", "owner"]),
+        // No repository becomes a candidate by being created, renamed or used.
+        GoalEvent::RepositoryChanged | GoalEvent::UsageChanged if goal.candidates_only => false,
+        GoalEvent::RepositoryChanged => {
+            is_about_replicas
+                || goal.reads("repository")
+                || mentions(&["repositories", "repository_labels", "owner", "mirror"])
+        }
+        GoalEvent::ReplicationChanged => goal.candidates_only,
         GoalEvent::FileserverChanged => is_about_replicas || mentions(&["fileserver", "racks"]),
         GoalEvent::ReplicaAdded => is_about_replicas,
         GoalEvent::ReplicaStale => mentions(&["in_sync", "healthy", "redundancy"]),
-        GoalEvent::ReplicaQuarantined => mentions(&["quarantine"]),
-        GoalEvent::InventoryDrift => mentions(&["inventory_drift"]),
-        GoalEvent::LfsChanged => mentions(&["lfs_objects"]),
+        GoalEvent::ReplicaQuarantined => mentions(&["quarantine", "_copies"]),
+        GoalEvent::InventoryDrift => mentions(&["drift", "leftover_copies"]),
+        GoalEvent::LfsChanged => mentions(&["lfs_objects", "lfs_details"]),
         GoalEvent::UsageChanged => {
             goal.kind == GoalKind::StorageLimit
                 || goal.reads("bytes")
@@ -43,10 +50,7 @@ fn depends_on(goal: &Goal, event: GoalEvent) -> bool {
         }
         GoalEvent::RepairFinished => goal.repair.is_some(),
         // These serve particular built-in goals.
-        GoalEvent::ReplicationChanged
-        | GoalEvent::PushBurst
-        | GoalEvent::PushInDoubt
-        | GoalEvent::Requested => false,
+        GoalEvent::PushBurst | GoalEvent::PushInDoubt | GoalEvent::Requested => false,
     }
 }
 
@@ -87,6 +91,17 @@ mod tests {
         for header in ["schedule: 0 5 * * * *", "batch: 1 order by repository_id", "triggers: none"]
         {
             assert_eq!(triggers(header, REPOSITORIES), [], "{header}");
+        }
+    }
+
+    #[test]
+    fn builtin_goals_list_triggers_only_if_the_derived_ones_differ() {
+        for goal in builtin_goals(SqlEngine::Sqlite).unwrap() {
+            let derived = derive(&goal);
+            let is_same = derived.len() == goal.triggers.len()
+                && derived.iter().all(|event| goal.triggers.contains(event));
+            let is_listed = crate::header::value(&goal.text, "triggers").is_some();
+            assert!(!(is_listed && is_same), "{}", goal.name);
         }
     }
 

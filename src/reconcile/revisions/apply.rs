@@ -31,12 +31,12 @@ pub struct Author<'a> {
     pub reason: &'a str,
 }
 
-/// Why a destructive change is not confirmed.
+/// Why a destructive or costly change is not confirmed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ConfirmationError {
     #[error(
-        "the change is destructive and affects {required} subjects now; review it, then repeat \
-         the command with --confirm {required}"
+        "the change affects {required} subjects now; review it, then repeat the command \
+         with --confirm {required}"
     )]
     Missing { required: u64 },
     #[error(
@@ -248,6 +248,7 @@ pub(crate) async fn replace_builtins(
         let current = Definitions::parse(base, old, engine);
         let proposed = Definitions::parse(base + 1, files, engine);
         warnings.extend(proposed.errors.values().cloned());
+        warnings.extend(proposed.moved_values());
         warnings.extend(changes_to_health(&current, &proposed));
         let mut new =
             new_revision(db, &current, &proposed, Author { actor: "trued", reason: &reason });

@@ -126,6 +126,15 @@ fn text_of(item: &Item) -> Option<String> {
 }
 
 impl Definitions {
+    /// Warns of each entry that tunes a copy which 0.1 had of a shared value.
+    pub(crate) fn moved_values(&self) -> impl Iterator<Item = String> {
+        self.policy.values.keys().filter_map(|key| {
+            let (DefinitionName::Goal(name), field) = owner_of(key)? else { return None };
+            let home = trued_goals::builtin::new_home(self.goals.get(name)?, field)?;
+            Some(format!("{key} has moved to {home}; set it there, and remove this entry"))
+        })
+    }
+
     /// Applies `policy.toml` to the goals and repairs as written, and records its first error.
     pub(crate) fn apply_policy(&mut self) {
         let first_error = match entries(&self.files.operator) {

@@ -51,6 +51,15 @@ pub async fn min_replication_factor(db: &Database) -> Result<u32> {
     })
 }
 
+/// Publishes `fleet.max_utilization`, in percent, to goals.
+pub async fn publish_max_utilization(db: &Database, percent: i64) -> Result<()> {
+    let sql = r"/* fleet_settings::publish_max_utilization */
+        UPDATE fleet_settings
+           SET max_utilization = $1
+         WHERE max_utilization <> $1";
+    db.write(sql).bind(percent).execute().await.map(drop)
+}
+
 /// Sets the factors without storing a revision, for scratch databases.
 pub async fn set_factors(db: &Database, factors: ReplicationPolicy) -> Result<()> {
     let mut tx = Tx::begin(db).await?;

@@ -27,6 +27,8 @@ use crate::simulator::ControllerSimulator;
 impl ProcessContext {
     /// Publishes the settings that goals and workers take from a controller.
     pub(crate) async fn publish_settings(&self) -> anyhow::Result<()> {
+        let percent = self.config.fleet.max_utilization;
+        trued_db::policy::fleet_settings::publish_max_utilization(&self.db, percent).await?;
         let backup_url = self.config.backup.url.as_ref().map(ToString::to_string);
         trued_db::storage::backups::publish_store(&self.db, backup_url.as_deref()).await?;
         let lfs_url = self.config.lfs.url.as_ref().map(ToString::to_string);

@@ -28,13 +28,15 @@ const ENUM_COLUMNS: [(&str, &str, &[&str]); 15] = [
 ];
 
 /// Enumerated columns of the views for goals. A view may filter out some of its table's values.
-const VIEW_ENUM_COLUMNS: [(&str, &str, &[&str]); 15] = [
+const VIEW_ENUM_COLUMNS: [(&str, &str, &[&str]); 17] = [
     ("candidate_redundancy", "availability", &["healthy", "degraded", "read-only", "unavailable"]),
     ("fileserver_status", "disk_state", &["ok", "nearly-full", "full", "failing"]),
     ("fileserver_status", "health", &["online", "suspect", "offline"]),
     ("fileserver_status", "intent", &["serve", "quiesce", "evacuate", "retire"]),
     ("goal_status", "state", &["met", "unmet", "unknown", "off"]),
     ("impaired_repositories", "availability", &["degraded", "read-only", "unavailable"]),
+    ("leftover_copies", "kind", &["quarantined", "untracked"]),
+    ("lfs_details", "state", &["intact", "missing", "corrupt", "lost", "purging", "purged"]),
     ("open_findings", "state", &["waiting", "ready", "running", "held", "stuck", "notified"]),
     ("repair_backlog", "state", &["waiting", "ready", "running", "held", "stuck"]),
     ("repair_history", "outcome", &["succeeded", "failed", "cancelled", "lost", "stale"]),

@@ -33,6 +33,7 @@ pub(crate) async fn check_fit(
     }
 
     let policy = &proposed.policy;
+    review.warnings.extend(proposed.moved_values());
     for (goal, _) in builtin::RETIRED.iter().filter(|(goal, _)| !proposed.goals.contains_key(*goal))
     {
         if policy.values.keys().any(|key| key.starts_with(&format!("goals.{goal}."))) {
