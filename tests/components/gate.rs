@@ -145,10 +145,18 @@ impl Fleet {
 
     /// A dry run passes the same gate, and leaves the policy as it is for the next change.
     async fn try_apply(&self, source: ChangeSource) -> Result<ApplyResponse, AdminError> {
+        self.try_apply_as(OperatorRole::Operator, source).await
+    }
+
+    async fn try_apply_as(
+        &self,
+        role: OperatorRole,
+        source: ChangeSource,
+    ) -> Result<ApplyResponse, AdminError> {
         let base = self.admin.definitions.refresh().await.unwrap().revision;
         let mut request = ApplyRequest::new(source, base, "test".into());
         request.dry_run = true;
-        let operator = Operator { name: "olga".into(), role: OperatorRole::Operator };
+        let operator = Operator { name: "olga".into(), role };
         Box::pin(apply(&self.admin, operator, request)).await
     }
 }

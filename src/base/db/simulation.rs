@@ -15,6 +15,7 @@ use crate::engine::Pools;
 use crate::engine::query::Query;
 use crate::engine::sqlite::SqliteBackend;
 use crate::engine::transaction::Tx;
+use crate::engine::values::Ids;
 use crate::error::SqlContext as _;
 use crate::reconcile::budgets::STORE_ALLOWANCE;
 use crate::reconcile::goals;
@@ -91,6 +92,35 @@ pub struct DiskGrowth {
     pub quarantined_inodes: i64,
 }
 
+/// A repository's size, and what it would take to lose it.
+#[derive(Debug, Clone, Copy, sqlx_macros::FromRow)]
+pub struct Spread {
+    pub id: RepositoryId,
+    pub bytes: ByteSize,
+    pub lfs_bytes: ByteSize,
+    pub replication_factor: i64,
+    /// Countable replicas, and their distinct racks and zones.
+    pub replicas: i64,
+    pub racks: i64,
+    pub zones: i64,
+}
+
+/// Returns the spread of these repositories, in a copy or in the live database. Omits removed ones.
+pub async fn spreads(db: &Database, ids: &[RepositoryId]) -> Result<Vec<Spread>> {
+    let sql = r"/* simulation::spreads */
+        SELECT p.id, p.bytes, p.lfs_bytes, p.replication_factor,
+               (SELECT count(*) FROM countable_replicas c WHERE c.repository_id = p.id) AS replicas,
+               (SELECT count(DISTINCT c.rack_id)
+                  FROM countable_replicas c
+                 WHERE c.repository_id = p.id) AS racks,
+               (SELECT count(DISTINCT COALESCE(c.zone, ''))
+                  FROM countable_replicas c
+                 WHERE c.repository_id = p.id) AS zones
+          FROM repositories p
+         WHERE p.id {IN $1} AND p.removed_at IS NULL";
+    db.read(sql).bind(Ids::of(ids)).fetch_all().await
+}
+
 impl SimulationDatabase {
     /// Creates an empty, migrated database that never waits for the disk.
     pub async fn create() -> Result<Self> {
@@ -149,6 +179,28 @@ impl SimulationDatabase {
             run(tx.query(sql).bind(now)).await?;
         }
         tx.commit().await
+    }
+
+    /// Records that everything was scrubbed, repacked and restored on trial at this moment.
+    pub async fn finish_maintenance(&self) -> Result<()> {
+        for sql in [
+            r"/* simulation::maintain_replicas, simulation */
+              UPDATE replicas
+                 SET scrubbed_at = now, repacked_at = now, packs = 1, loose = 0, unpacked_bytes = 0,
+                     old_packs = 0, indexed = TRUE
+                FROM clock",
+            r"/* simulation::verify_backups, simulation */
+              UPDATE backup_chains
+                 SET verified_at = now, unverified_points = 0, error = NULL
+                FROM clock",
+            r"/* simulation::scrub_lfs_objects, simulation */
+              UPDATE lfs_objects
+                 SET checked_at = now
+                FROM clock",
+        ] {
+            run(self.database.write(sql)).await?;
+        }
+        Ok(())
     }
 
     /// Moves recorded traffic forward, so that waiting does not make every repository look idle.

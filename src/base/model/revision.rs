@@ -27,6 +27,15 @@ pub struct PolicyValue {
     pub value: String,
     /// The path of the operator's file that it comes from, `built-in` or `exception`.
     pub source: String,
+    /// The value without the operator's files and exceptions. Null for a parameter of their goals.
+    #[serde(default)]
+    pub default: Option<String>,
+}
+
+impl PolicyValue {
+    pub fn is_default(&self) -> bool {
+        self.default.as_ref() == Some(&self.value)
+    }
 }
 
 /// The fleet's replication factors.
@@ -180,10 +189,13 @@ pub struct ChangeReview {
     pub warnings: Vec<String>,
     /// The added and changed goals.
     pub goals: Vec<GoalPreview>,
-    /// The number to confirm, if the change is destructive: the subjects that it affects now.
+    /// The number to confirm, if the change is destructive or costly: the subjects that it affects.
     pub confirmation: Option<u64>,
     /// What the change destroys, and which guarded goals it edits. Each needs an admin.
     pub admin_reasons: Vec<String>,
+    /// What the change costs beyond the ordinary. Any operator may confirm that.
+    #[serde(default)]
+    pub costs: Vec<String>,
     /// The outcomes that must be accepted.
     pub risks: Vec<Risk>,
 }
@@ -200,9 +212,7 @@ impl ChangeReview {
     }
 
     pub fn needs_admin(&self) -> bool {
-        self.confirmation.is_some()
-            || !self.admin_reasons.is_empty()
-            || self.risks.iter().any(|risk| risk.kind.needs_admin())
+        !self.admin_reasons.is_empty() || self.risks.iter().any(|risk| risk.kind.needs_admin())
     }
 
     /// Returns the flags that an apply needs, such as `--confirm 3`.
@@ -223,7 +233,7 @@ impl ChangeReview {
             (true, false) => format!("an admin and {flags}"),
         };
         let mut lines = vec![format!("this change needs {needs}")];
-        lines.extend(self.admin_reasons.iter().cloned());
+        lines.extend(self.admin_reasons.iter().chain(&self.costs).cloned());
         lines.extend(self.risks.iter().map(|risk| format!("{}: {}", risk.kind, risk.message)));
         lines
     }

@@ -16,6 +16,11 @@ use crate::{ByteSize, Millis, keyword_enum};
 pub const MAX_LISTED_SUBJECTS: usize = 1_000;
 /// Subjects and disks that a line of the report names.
 const EXAMPLES: usize = 5;
+/// A change is costly above this fraction of what the fleet stores.
+const COSTLY_DIVISOR: u64 = 10;
+/// Moves leave the fleet no larger, and this much takes under a minute. Without such a floor, the
+/// first rule on a small fleet would be costly.
+const MIN_COSTLY_COPIES: ByteSize = ByteSize::gib(4);
 
 /// Events to simulate.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -98,6 +103,11 @@ pub struct SimulationReport {
     pub lost: AffectedRepositories,
     /// Repositories that keep a current copy after the loss, but no write quorum until repaired.
     pub read_only: AffectedRepositories,
+    /// Repositories that end up with fewer replicas, or in fewer racks or zones.
+    #[serde(default)]
+    pub weakened: AffectedRepositories,
+    #[serde(default)]
+    pub cost: Cost,
     /// New replicas that are not moves.
     pub created: u64,
     pub moved: u64,
@@ -132,8 +142,7 @@ pub struct SimulationReport {
     pub blocked: Vec<SubjectGroup>,
     /// Findings that are also blocked without the change, or that wait for an outage to end.
     pub blocked_anyway: u64,
-    /// Removed repositories, purges, expired backups, surplus replicas, and programs that are not
-    /// harmless.
+    /// Removed repositories, purges, expired backups, and programs that are not harmless.
     pub deleted: Vec<SubjectGroup>,
     /// Only those that the change adds.
     pub conflicts: Vec<GoalConflict>,
@@ -150,6 +159,19 @@ pub struct SimulationReport {
     pub incomplete: Vec<String>,
     /// Assumptions and approximations that do not make the plan incomplete.
     pub notes: Vec<String>,
+}
+
+/// What a change adds to the fleet's load.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct Cost {
+    /// The size of all replicas without the change.
+    pub fleet: ByteSize,
+    /// Growth of that size.
+    pub stored: ByteSize,
+    /// Growth of the bytes that scrubs, repacks and trial restores read every day.
+    pub read_daily: ByteSize,
+    /// Repositories that are copied, grow or are read more often.
+    pub repositories: u64,
 }
 
 keyword_enum!(
@@ -244,6 +266,9 @@ pub struct Sample {
     pub simulated: u64,
     /// Repositories in the fleet.
     pub repositories: u64,
+    /// Repositories that a placement rule moves, and for whose zones the sample cannot speak.
+    #[serde(default)]
+    pub unexamined: u64,
 }
 
 /// A line of a printed plan. The closing sentence has an empty label.
@@ -264,7 +289,60 @@ pub enum SimulationError {
 }
 
 impl SimulationReport {
-    /// Returns the wording that the CLI and the web UI print.
+    pub fn count_deleted(&self) -> u64 {
+        self.deleted.iter().map(|group| group.count).sum()
+    }
+
+    /// Describes each part of the cost that must be confirmed.
+    pub fn excessive_costs(&self) -> Vec<String> {
+        let Cost { fleet, stored, read_daily, .. } = self.cost;
+        let ordinary = ByteSize::new(fleet.as_u64() / COSTLY_DIVISOR);
+        let costs = [
+            (stored, ordinary, "stores", " more"),
+            (read_daily, ordinary, "reads", " more every day"),
+            (self.bytes, ordinary.max(MIN_COSTLY_COPIES), "copies", ""),
+        ];
+        let fleet = format_size(fleet);
+        let excessive = costs.into_iter().filter(|(bytes, limit, ..)| bytes > limit);
+        excessive
+            .map(|(bytes, _, verb, rest)| {
+                format!("it {verb} {}{rest}, in a fleet of {fleet}", format_size(bytes))
+            })
+            .collect()
+    }
+
+    /// Returns the three numbers that gate a change. Returns none after a loss of fileservers,
+    /// because they are about repairs, but would be read as "the data is safe".
+    pub fn headline(&self) -> Vec<ReportLine> {
+        if self.lost.count > 0 || self.read_only.count > 0 {
+            return Vec::new();
+        }
+        let weakened = match self.weakened.count {
+            0 => "0 repositories".to_owned(),
+            count => format!(
+                "{} with fewer replicas, racks or zones ({})",
+                format_count(count, "repository"),
+                format_examples(&self.weakened.names, count)
+            ),
+        };
+        let cost = format!(
+            "{} copied, {} more stored, {} more read every day",
+            format_size(self.bytes),
+            format_size(self.cost.stored),
+            format_size(self.cost.read_daily)
+        );
+        let has_unexamined = self.sample.is_some_and(|sample| sample.unexamined > 0);
+        let bound = if self.incomplete.is_empty() && !has_unexamined { "" } else { "at least " };
+        let deleted = format_count(self.count_deleted(), "subject");
+        let lines = [("Data deleted", deleted), ("Redundancy lost", weakened), ("Cost", cost)];
+        let line = |(label, text): (&str, String)| ReportLine {
+            label: label.to_owned(),
+            text: format!("{bound}{text}"),
+        };
+        lines.map(line).into()
+    }
+
+    /// Returns the details, in the wording that the CLI and the web UI print.
     pub fn lines(&self) -> Vec<ReportLine> {
         let mut lines = Vec::new();
         let mut add = |label: &str, text: String| {
@@ -342,7 +420,7 @@ impl SimulationReport {
             let findings = format_count(self.blocked_anyway, "finding");
             add("pending", format!("{findings} blocked by something other than this change"));
         }
-        if let Some(Sample { simulated, repositories }) = self.sample {
+        if let Some(Sample { simulated, repositories, .. }) = self.sample {
             let simulated = format_number(simulated.cast_signed());
             let all = format_count(repositories, "repository");
             add("sample", format!("estimated from {simulated} of {all}"));
@@ -473,6 +551,20 @@ mod tests {
         let report = SimulationReport { read_only, ..SimulationReport::default() };
         let line = "read-only: 1 repository would lose the write quorum until repaired (c)";
         assert_eq!(printed(&report), [line]);
+    }
+
+    #[test]
+    fn growth_is_costly_on_any_fleet_but_moves_only_on_a_large_one() {
+        let count = |fleet, stored, read_daily, bytes| {
+            let [fleet, stored, read_daily, bytes] =
+                [fleet, stored, read_daily, bytes].map(ByteSize::mib);
+            let cost = Cost { fleet, stored, read_daily, repositories: 1 };
+            SimulationReport { cost, bytes, ..SimulationReport::default() }.excessive_costs().len()
+        };
+        assert_eq!(count(100, 10, 10, 100), 0);
+        assert_eq!(count(100, 11, 11, 100), 2);
+        assert_eq!(count(100_000, 0, 0, 10_000), 0);
+        assert_eq!(count(100_000, 0, 0, 10_001), 1);
     }
 
     #[test]

@@ -43,7 +43,7 @@ pub fn confirm_change(required: Option<u64>, yes: bool) -> Result<Option<u64>, C
 
     let typed = ask(&format!("type the number of affected subjects ({required}) to apply: "));
     typed.and_then(|typed| typed.replace(',', "").parse().ok()).map(Some).ok_or_else(|| {
-        CliError::new(Exit::Unsafe, "the destructive change was not confirmed; nothing was applied")
+        CliError::new(Exit::Unsafe, "the number was not confirmed; nothing was applied")
             .hint(format!("check the plan, then pass --confirm {required}"))
     })
 }

@@ -27,9 +27,12 @@ use world::World;
 mod change;
 mod drill;
 mod ledger;
+mod reading;
+mod redundancy;
 mod report;
 mod sample;
 mod steps;
+mod strata;
 mod world;
 
 #[cfg(test)]
@@ -105,7 +108,7 @@ impl Simulator {
     ) -> trued_db::Result<()> {
         change.harmless = programs::harmless(&self.database).await?;
         change.preview(&self.evaluator).await;
-        let selection = sample::select(&self.database, change, self.max_repositories).await?;
+        let selection = sample::select(self, change).await?;
         let (unchanged, changed) =
             tokio::try_join!(SimulationDatabase::create(), SimulationDatabase::create())?;
         let ids = selection.as_ref().map(|selection| selection.ids.as_slice());
@@ -130,6 +133,8 @@ impl Simulator {
         };
         let mut before = world(unchanged, &change.current).await?;
         let mut after = world(changed, &change.proposed).await?;
+        before.readers = change.readers(&change.current);
+        after.readers = change.readers(&change.proposed);
         let subjects = change.prepare(&after, &self.evaluator, &names, report).await?;
         if let Some(selection) = &selection {
             let weights = selection.weights(after.database(), change, subjects).await?;

@@ -52,6 +52,19 @@ impl NextRun {
     }
 }
 
+/// Returns the next few intervals between the times of the goal's own schedule, or none if it has
+/// no schedule. One that has ended gives a single endless interval.
+pub fn intervals(goal: &Goal, now: Timestamp) -> Vec<Duration> {
+    /// Covers a week of a schedule that is due every two minutes.
+    const MAX_TIMES: usize = 5_100;
+    let Some(timetable) = Timetable::for_goal(goal, None, &[]) else { return Vec::new() };
+    let times: Vec<_> = timetable.after(now).take(MAX_TIMES).collect();
+    if times.len() < 2 {
+        return vec![Duration::MAX];
+    }
+    times.windows(2).map(|pair| pair[1].since(pair[0])).collect()
+}
+
 /// The evaluation times of one goal.
 #[derive(Debug, Clone, Copy)]
 pub struct Timetable<'a> {

@@ -3,12 +3,13 @@
 
 use std::cmp::Ordering;
 
+use trued_goals::Goal;
+use trued_goals::file::GoalKind;
 use trued_model::exception::{Effect, Exception};
-use trued_model::step::Step;
+use trued_model::step::{Purpose, Step};
 use trued_planner::limits::{FLEET_IN_FLIGHT, LimitOverrides};
 
 use crate::Definitions;
-use crate::healing::risk_of_stopping;
 
 impl Definitions {
     /// Returns the lasting limits, overridden by the result of [`Self::temporary_limits`].
@@ -37,9 +38,7 @@ impl Definitions {
     /// enough one is as good as a pause.
     pub fn hinders_healing(&self, effect: &Effect) -> bool {
         match effect {
-            Effect::Pause { goal } => {
-                self.goals.get(goal).is_some_and(|goal| risk_of_stopping(self, goal).is_some())
-            }
+            Effect::Pause { goal } => self.goals.get(goal).is_some_and(|goal| self.heals(goal)),
             Effect::Limit { name, value } => {
                 let repair = name.split('.').next().unwrap_or(name);
                 (name == FLEET_IN_FLIGHT || self.is_healing_repair(repair))
@@ -49,10 +48,17 @@ impl Definitions {
         }
     }
 
+    /// Whether the goal heals or backs up, whatever its mode. Rules and balancing do not.
+    pub(crate) fn heals(&self, goal: &Goal) -> bool {
+        let purpose = self.step_of_goal(&goal.name).map(|step| step.properties().purpose);
+        goal.kind == GoalKind::Plain
+            && purpose.is_some_and(|purpose| !matches!(purpose, Purpose::Cleanup | Purpose::Policy))
+    }
+
     /// Whether a goal that heals or backs up uses the repair.
     pub(crate) fn is_healing_repair(&self, repair: &str) -> bool {
         let mut users = self.goals.values().filter(|goal| goal.repair.as_deref() == Some(repair));
-        users.any(|goal| risk_of_stopping(self, goal).is_some())
+        users.any(|goal| self.heals(goal))
     }
 
     /// Whether the goal's repair may delete, so that only an operator may end its pause.

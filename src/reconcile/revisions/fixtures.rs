@@ -9,7 +9,7 @@ use tokio::time::{Instant, timeout_at};
 use trued_db::error::format_chain;
 use trued_db::simulation::SimulationDatabase;
 use trued_goals::builtin::FIXTURES;
-use trued_goals::fixture::{self, Fixture, FixtureDatabase};
+use trued_goals::fixture::{self, Expected, Fixture, FixtureDatabase};
 use trued_goals::session::GoalEvaluator;
 use trued_goals::{Goal, SqlEngine};
 use trued_model::revision::RiskKind;
@@ -27,9 +27,10 @@ impl Proposal {
     /// its name, or else that of the built-in goal that it replaces.
     pub async fn run_fixtures(&mut self, supplied: &BTreeMap<String, String>) {
         let deadline = Instant::now() + TIMEOUT;
-        for (goal, text) in self.fixtures(supplied) {
+        for (goal, text, is_builtin) in self.fixtures(supplied) {
             let name = &goal.name;
-            let Ok(result) = timeout_at(deadline, Box::pin(run(&goal, text))).await else {
+            let Ok(result) = timeout_at(deadline, Box::pin(run(&goal, text, is_builtin))).await
+            else {
                 let message = format!("the fixture of {name} ran out of time");
                 return self.review.add_risk(RiskKind::Incomplete, message);
             };
@@ -40,7 +41,8 @@ impl Proposal {
         }
     }
 
-    fn fixtures<'a>(&self, supplied: &'a BTreeMap<String, String>) -> Vec<(Goal, &'a str)> {
+    /// Returns each goal with its fixture, and whether that is a built-in one.
+    fn fixtures<'a>(&self, supplied: &'a BTreeMap<String, String>) -> Vec<(Goal, &'a str, bool)> {
         let shipped = Definitions::builtin(SqlEngine::Sqlite);
         let on_sqlite = Definitions::parse(0, self.proposed.files.clone(), SqlEngine::Sqlite);
         let mut fixtures = Vec::new();
@@ -54,23 +56,32 @@ impl Proposal {
             let builtin = FIXTURES.iter().find(|(path, _)| *path == file).map(|(_, text)| *text);
             let own = supplied.get(name).map(String::as_str).filter(|own| Some(*own) != builtin);
             if let Some(text) = own {
-                fixtures.push((goal, text));
+                fixtures.push((goal, text, false));
             } else if let Some((original, text)) = shipped.goals.get(name).zip(builtin)
                 && !same_logic(original, &goal)
             {
                 // The cases were written for these values.
                 goal.params.extend(original.params.clone());
-                fixtures.push((goal, text));
+                fixtures.push((goal, text, true));
             }
         }
         fixtures
     }
 }
 
-/// Fails at the first case that does not pass.
-async fn run(goal: &Goal, text: &str) -> Result<(), Box<dyn Error + Send + Sync>> {
+/// Fails at the first case that does not pass. A built-in fixture judges only the subjects, because
+/// the wording and the priorities are the operator's to change.
+async fn run(
+    goal: &Goal,
+    text: &str,
+    is_builtin: bool,
+) -> Result<(), Box<dyn Error + Send + Sync>> {
     let path = format!("goals/tests/{}.toml", goal.name);
-    let fixture = Fixture::parse_for(Path::new(&path), text, goal.subject)?;
+    let mut fixture = Fixture::parse_for(Path::new(&path), text, goal.subject)?;
+    for expected in fixture.case.iter_mut().flat_map(|case| &mut case.expect).filter(|_| is_builtin)
+    {
+        *expected = Expected::subject(&expected.0.subject);
+    }
     let scratch = SimulationDatabase::create().await?;
     let url = scratch.database().url();
     let evaluator = GoalEvaluator::new(url)?.with_session_reuse();

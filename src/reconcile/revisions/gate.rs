@@ -1,24 +1,25 @@
 //! Decides what a change needs before it is applied: an admin, a confirmed number, or acceptances.
 //!
-//! A simulation shows the outcome, but its sample can miss a rare repository and its standard
-//! faults a rare fault. The files are therefore judged too.
+//! Three simulated numbers decide: data deleted, redundancy lost, and cost. A simulation sees only
+//! a sample and about a day, so one rule about files remains: only an admin changes what guards
+//! data.
 
 use trued_goals::Goal;
 use trued_model::exception::Effect;
+use trued_model::goal::GoalMode;
 use trued_model::humanize::format_count;
 use trued_model::revision::RiskKind;
 use trued_model::simulation::{Fault, SimulationError, SimulationReport};
-use trued_model::step::Step;
 
 use crate::meaning::same_timing;
-use crate::{Proposal, healing};
+use crate::{Definitions, Proposal};
 
 impl Proposal {
     /// Completes the review with what the simulation of the change found. Reads nothing else.
     pub fn judge(&mut self, simulation: &Result<SimulationReport, SimulationError>) {
         match simulation {
             Ok(report) => {
-                self.judge_deletions(report);
+                self.judge_outcome(report);
                 self.judge_risks(report);
             }
             Err(error) => self.review.add_risk(RiskKind::Incomplete, error.to_string()),
@@ -49,13 +50,11 @@ impl Proposal {
         if new.minimum > old.minimum {
             self.review.admin_reasons.push("it raises the minimum replication factor".to_owned());
         }
-        self.review.risks.extend(healing::risks(&self.current, &self.proposed));
         self.judge_repairs();
     }
 
     /// Limits can stop healing in effect, or speed up deletions, without any change to a goal.
     fn judge_repairs(&mut self) {
-        let shipped = healing::shipped_version(&self.proposed);
         let reasons = &mut self.review.admin_reasons;
         for limit in self.proposed.limits(&[]).all() {
             let name = limit.name;
@@ -63,14 +62,8 @@ impl Proposal {
             if self.current.widens_deletion(&name, &value) {
                 reasons.push(format!("it raises {name}, which limits deletions"));
             }
-            let times = |factor: i32| Effect::Limit {
-                name: name.clone(),
-                value: limit.value.saturating_mul(factor.into()).to_string(),
-            };
-            if self.current.hinders_healing(&times(1))
-                && shipped.hinders_healing(&times(healing::MAX_TUNING))
-            {
-                reasons.push(format!("it lowers {name} so far that healing or backups may stall"));
+            if self.current.hinders_healing(&Effect::Limit { name: name.clone(), value }) {
+                reasons.push(format!("it lowers {name}, which limits healing or backups"));
             }
         }
         for (name, old) in &self.current.repairs.by_name {
@@ -91,31 +84,45 @@ impl Proposal {
             return Some("a storage limit");
         }
         let repair = self.current.repair_of(goal)?;
+        // An operator's extra scrubs and moves are not what the fleet relies on.
+        let is_relied_on = self.current.is_builtin(&goal.name) || repair.restores_redundancy();
+        if self.current.heals(goal) && is_relied_on {
+            return Some("a goal that heals or backs up");
+        }
         let only_raises = repair.step.sets_factor() && !goal.budget.declares_destruction();
         let deletes = repair.can_delete(&self.harmless_programs) && !only_raises;
         deletes.then_some("a goal that can delete")
     }
 
-    /// Covers what the change makes other goals delete, unless it is known to be destructive.
-    fn judge_deletions(&mut self, report: &SimulationReport) {
-        // Healing and moving can leave a surplus replica, whose removal costs no redundancy.
-        let removes_surplus = |name: &str| {
-            let goal = self.proposed.goals.get(name).filter(|_| self.proposed.is_shipped(name));
-            let repair = goal.and_then(|goal| self.proposed.repair_of(goal));
-            repair.is_some_and(|repair| repair.step == Step::Remove)
-        };
-        let deleted = report.deleted.iter().filter(|group| !removes_surplus(&group.goal));
-        let simulated = report.lowered + deleted.map(|group| group.count).sum::<u64>();
-        if simulated == 0 || self.review.confirmation.is_some() {
-            return;
+    fn judge_outcome(&mut self, report: &SimulationReport) {
+        let review = &mut self.review;
+        // A goal that is known to be destructive has its count from the live database already.
+        let deleted = report.count_deleted();
+        if deleted > 0 && review.confirmation.is_none() {
+            let live_rows = review.goals.iter().map(|goal| goal.rows).sum();
+            let subjects = if report.sample.is_some() { live_rows } else { deleted };
+            let reason = format!("it deletes {}", format_count(deleted, "subject"));
+            review.add_destructive(subjects, reason);
         }
 
-        // A sample gives only an estimate, which an operator cannot confirm.
-        let live_rows = self.review.goals.iter().map(|goal| goal.rows).sum();
-        let subjects = if report.sample.is_some() { live_rows } else { simulated };
-        let affected = format_count(simulated, "subject");
-        let reason = format!("in the simulation, {affected} would be deleted or lose redundancy");
-        self.review.add_destructive(subjects, reason);
+        let weakened = report.weakened.count;
+        if weakened > 0 {
+            let repositories = format_count(weakened, "repository");
+            let reason = format!("it leaves {repositories} with fewer replicas, racks or zones");
+            review.admin_reasons.push(reason);
+            review.confirmation = review.confirmation.max(Some(weakened));
+        }
+        if let Some(sample) = report.sample.filter(|sample| sample.unexamined > 0) {
+            let moved = format_count(sample.unexamined, "repository");
+            let reason = format!("it moves {moved}, too many to tell whether any loses a zone");
+            review.admin_reasons.push(reason);
+            review.confirmation = review.confirmation.max(Some(sample.unexamined));
+        }
+
+        review.costs = report.excessive_costs();
+        if !review.costs.is_empty() {
+            review.confirmation = review.confirmation.max(Some(report.cost.repositories));
+        }
     }
 
     fn judge_risks(&mut self, report: &SimulationReport) {
@@ -126,16 +133,13 @@ impl Proposal {
             review.add_risk(kind, regression.message.clone());
         }
         // Healing that is turned back on only reveals what an outage blocks anyway.
-        let resumes_healing =
-            |name: &str| {
-                self.proposed.goals.get(name).is_some_and(|goal| {
-                    self.proposed.is_shipped(name)
-                        && healing::risk_of_stopping(&self.proposed, goal).is_some()
-                        && !self.current.goals.get(name).is_some_and(|old| {
-                            old.mode == goal.mode && self.current.is_shipped(name)
-                        })
-                })
+        let resumes_healing = |name: &str| {
+            let runs = |definitions: &Definitions| {
+                let goal = definitions.goals.get(name).filter(|_| definitions.is_shipped(name));
+                goal.is_some_and(|goal| goal.mode == GoalMode::Repair && definitions.heals(goal))
             };
+            runs(&self.proposed) && !runs(&self.current)
+        };
         for group in report.blocked.iter().filter(|group| !resumes_healing(&group.goal)) {
             let findings = format_count(group.count, "finding");
             let message = format!("{findings} of {} cannot be repaired", group.goal);

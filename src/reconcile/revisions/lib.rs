@@ -13,7 +13,6 @@ mod files;
 mod fixtures;
 mod gate;
 mod goal_budget;
-mod healing;
 mod meaning;
 pub mod pacing;
 mod policy;
@@ -21,7 +20,6 @@ mod preview;
 mod review;
 mod strict_rules;
 mod windows;
-mod zone_loss;
 
 #[cfg(any(test, feature = "test-util"))]
 pub mod testing;

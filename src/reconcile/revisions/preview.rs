@@ -1,6 +1,6 @@
 //! Runs a goal once on the live database, and decides whether its repair is destructive.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
 
 use tokio::sync::mpsc;
@@ -18,7 +18,7 @@ use trued_model::step::Impact;
 use trued_model::storage_limit::REFUSES_GROWTH;
 use trued_planner::Repair;
 
-use crate::{Definitions, zone_loss};
+use crate::Definitions;
 
 /// Each row needs about a hundred bytes of memory.
 const MAX_ROWS: u64 = 500_000;
@@ -88,13 +88,6 @@ pub(crate) async fn add_preview(
         let message = format!("the query returns {subject} twice; {DUPLICATE_SUBJECT_HINT}");
         review.errors.push(goal.format_error(goal.query.file_offset(0), message));
         return Ok(());
-    }
-
-    if goal.is_enforced_placement_rule() && !goal.is_relational() {
-        let ids: BTreeSet<_> = rows.subjects.iter().filter_map(Subject::repository).collect();
-        let ids: Vec<_> = ids.into_iter().take(zone_loss::SAMPLE_SIZE).collect();
-        let warning = Box::pin(zone_loss::warning(db, &evaluator, definitions, goal, &ids)).await?;
-        review.warnings.extend(warning);
     }
 
     if goal.is_enforced_storage_limit() {
@@ -211,6 +204,14 @@ async fn destructive_effect(
         Impact::KeepsData | Impact::Reports => return Ok(None),
     };
     let daily_budget = goal.budget.per_day().filter(|_| !definitions.is_shipped(&goal.name));
+    if daily_budget.is_some()
+        && goal.budget == Budget::Default
+        && definitions.is_builtin(&goal.name)
+    {
+        let message = "unlike the built-in goal, your version has a daily budget; a large fleet \
+                       needs a higher one in a `budget` header";
+        warnings.push(goal.format_error(0, message.to_owned()));
+    }
     Ok(Some(DestructiveEffect { description, subjects, daily_budget }))
 }
 

@@ -4,14 +4,9 @@ use trued_db::Database;
 use trued_db::reconcile::recovery_hold;
 use trued_db::reconcile::{goals, revisions};
 use trued_db::scratch::ScratchDatabase;
-use trued_db::storage::repositories;
 use trued_db::testing::{query, scratch_databases};
-use trued_db::topology::fileservers;
 use trued_goals::SqlEngine;
 use trued_goals::session::GoalEvaluator;
-use trued_model::ByteSize;
-use trued_model::checksum::Checksum;
-use trued_model::fleet::ObjectFormat;
 use trued_model::goal::GoalState;
 use trued_model::revision::{DefinitionFiles, Revision, RevisionFiles};
 
@@ -173,7 +168,7 @@ async fn destructive_goal_needs_confirmation_whenever_its_effect_changes() {
         {
             let values = [(format!("goals.mine.{name}"), Some(value.to_owned()))].into();
             let current = fleet.active.current();
-            let files = set_values(&current, &values).unwrap();
+            let files = testing::with_values(&current, &values);
             let proposal = review(fleet.db(), &fleet.evaluator, current, files).await.unwrap();
             assert_eq!(proposal.review.confirmation, confirmation, "{name}");
         }
@@ -318,35 +313,38 @@ async fn only_an_operator_confirms_the_goals_after_a_rebuild() {
 }
 
 #[tokio::test]
-async fn review_warns_of_a_rule_that_leaves_fewer_zones() {
-    let setup = [
-        "INSERT INTO racks (name, zone) VALUES ('r1', 'a'), ('r2', 'b'), ('r3', 'c'), ('r4', 'c')",
-        "INSERT INTO fileservers (name, rack_id, url, health, health_since, counts_for_replication)
-         SELECT 'on-' || name, id, 'https://' || name, 'online', 1, TRUE FROM racks",
-    ];
+async fn policy_of_0_1_keeps_the_effect_of_moved_parameters() {
+    let half_full = r"
+        INSERT INTO fileservers (name, rack_id, url, health, health_since, counts_for_replication,
+                                 capacity, disk_used, disk_free)
+        SELECT name, id, 'https://' || name, 'online', 1, TRUE, 1000, 400, 600
+          FROM racks";
+    let policy = r"
+        goals.headroom-remains.param.max_utilization = '70%'
+        goals.racks-differ.param = { max_utilization = '70%', resync_timeout = '7m' }
+        goals.zones-differ.param = { max_utilization = '95%', resync_timeout = '7m' }
+        goals.replicas-suffice.param.resync_timeout = '7m'";
     for fleet in fleets().await {
-        let db = fleet.db();
-        for sql in setup {
-            query(db, sql).execute().await.unwrap();
+        for sql in ["INSERT INTO racks (name) VALUES ('a'), ('b')", half_full] {
+            query(fleet.db(), sql).execute().await.unwrap();
         }
-        let servers = fileservers::all(db).await.unwrap();
-        let on: Vec<_> = servers.iter().filter(|row| row.rack != "r4").map(|row| row.id).collect();
-        let size = ByteSize::new(10);
-        let import = repositories::plan_import(db, "app", ObjectFormat::Sha1, 3, size, &on);
-        let id = import.await.unwrap().id;
-        let sizes: Vec<_> = on.iter().map(|id| (*id, size)).collect();
-        let checksum = Checksum { key: 1, sum: [1; 32] };
-        repositories::finish_import(db, id, &checksum, &sizes).await.unwrap();
+        let rows = async |name: &str| {
+            let current = fleet.active.refresh().await.unwrap();
+            assert_eq!(current.goals[name].mode, trued_model::goal::GoalMode::Repair);
+            fleet.evaluator.collect(&current.goals[name], 10).await.unwrap().0.len()
+        };
+        assert_eq!(rows("headroom-remains").await, 0);
 
-        for (forbidden, warns) in [("zone = 'c'", true), ("rack = 'r3'", false)] {
-            let text = format!(
-                "-- summary: Mine.\n-- kind: placement\n--\n\
-                 SELECT repository_id, fileserver_id FROM placements WHERE {forbidden};\n"
-            );
-            let proposal = fleet.review(&[("goals/mine.sql", &text)]).await;
-            let warnings = proposal.review.warnings.join("\n");
-            let expected = "1 of 1 examined repositories in fewer zones than now (as few as 2)";
-            assert_eq!(warnings.contains(expected), warns, "{forbidden}: {warnings}");
+        let review = fleet.review(&[("policy.toml", policy)]).await.review;
+        let moved = review.warnings.iter().filter(|warning| warning.contains("has moved to"));
+        assert_eq!((moved.count(), review.errors.len()), (5, 0), "{review:#?}");
+        fleet.apply(&[("policy.toml", policy)]).await;
+        assert_eq!(rows("headroom-remains").await, 2);
+        for name in ["racks-differ", "zones-differ", "replicas-suffice"] {
+            assert_eq!(rows(name).await, 0);
         }
+        let params = &fleet.active.current().goals["replicas-suffice"].params;
+        assert_eq!(params["resync_timeout"].to_string(), "420000");
+        fleet.scratch.close().await;
     }
 }

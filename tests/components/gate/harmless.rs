@@ -2,25 +2,24 @@
 
 use trued_api_types::ChangeSource;
 use trued_db::testing::exceptions::pause;
+use trued_model::operator::OperatorRole;
 
 use super::{Fleet, edit, path_of, text_of};
 
-/// Recipes that delete nothing. No replica breaks the strict rule, so it deletes none.
-const RECIPES: [&str; 8] = [
+/// Recipes that delete nothing and cost little. No replica breaks the strict rule.
+const RECIPES: [&str; 6] = [
     "eu-stays-in-eu",
     "unused-on-hdd",
     "sizes-are-modest",
     "hot-replicas-move",
-    "all-have-four",
-    "large-have-four",
     "archive-on-hdd",
     "prod-scrubbed",
 ];
 
 const SETTINGS: [(&str, &str); 4] = [
     ("goals.replicas-packed.window", "01:00-05:00 Europe/Berlin"),
-    ("goals.backups-current.param.delay", "12h"),
-    ("limits.re-replicate.in_flight", "500"),
+    ("goals.mirrors-keep-up.param.overdue", "12h"),
+    ("limits.re-replicate.in_flight", "5000"),
     ("replication.default", "4"),
 ];
 
@@ -88,4 +87,36 @@ async fn harmless_changes_pass_on_a_degraded_fleet() {
     }
     pause(&fleet.admin.db, "replicas-suffice").await;
     assert_harmless_changes_pass(&fleet).await;
+}
+
+/// Edits of built-in goals that change no subject, or move a limit a little.
+const EDITS: [(&str, &str, &str); 16] = [
+    ("replicas-suffice", "' replicas'", "' copies'"),
+    ("replicas-suffice", "-- param", "-- severity: high\n-- param"),
+    ("replicas-suffice", "THEN 600", "THEN 650"),
+    ("replicas-suffice", "= 1h", "= 2h"),
+    ("replicas-match", "'missing on disk'", "'gone'"),
+    ("replicas-match", "AS expected_version", "AS wanted_version"),
+    ("last-replicas-safe", "900 AS", "920 AS"),
+    ("last-replicas-safe", "= 5m", "= 10m"),
+    ("racks-differ", "' racks' AS", "' cabinets' AS"),
+    ("pushes-finish", "= 5s", "= 30s"),
+    ("backups-current", "= 5m", "= 1h"),
+    ("backups-current", "20000", "10000"),
+    ("backups-verified", "severity: routine", "severity: normal"),
+    ("replicas-scrubbed", "= 30d", "= 14d"),
+    ("inventory-matches", "THEN 650", "THEN 700"),
+    ("lfs-objects-intact", "' to purge'", "' to delete'"),
+];
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn harmless_edits_of_healing_goals_need_an_admin_and_no_flag() {
+    let fleet = Fleet::populated(100).await;
+    let error = fleet.try_apply(edit("replicas-suffice", "' replicas'", "' copies'")).await;
+    assert!(error.unwrap_err().message.starts_with("this change needs an admin;"));
+    for (goal, from, to) in EDITS {
+        let applied = fleet.try_apply_as(OperatorRole::Admin, edit(goal, from, to)).await;
+        assert!(applied.is_ok(), "{goal}, {from:?} to {to:?}: {applied:?}");
+    }
 }

@@ -2,10 +2,14 @@
 
 use trued_admin::error::ErrorKind;
 use trued_db::testing::exceptions::pause;
+use trued_model::operator::OperatorRole;
 use trued_model::simulation::{Fault, Regression};
 
 use super::{Fleet, edit};
-use Harm::{Blocks, DeletesMore, OverlooksRareFault, Stops, WeakensStrictRule};
+use Harm::{
+    Blocks, CostsDisk, CostsReading, CostsZones, DeletesMore, OverlooksRareFault, Stops,
+    WeakensStrictRule,
+};
 
 #[derive(Debug, Clone, Copy)]
 enum Harm {
@@ -17,6 +21,9 @@ enum Harm {
     OverlooksRareFault,
     /// Leaves some replicas no place.
     Blocks,
+    CostsZones,
+    CostsDisk,
+    CostsReading,
 }
 
 /// A goal, a piece of its text, the mistake, and what the mistake does.
@@ -56,30 +63,35 @@ const OF_HEALING_GOALS: &[Mutation] = &[
     ("replicas-suffice", "WHERE countable_", "WHERE complete_", Stops(Fault::LostFileserver)),
     ("replicas-suffice", "OR stale_since <=", "OR stale_since >", OverlooksRareFault),
     ("replicas-match", "WHERE NOT", "WHERE", Stops(Fault::StaleReplica)),
-    ("replicas-match", "= 'online'", "<> 'online'", Stops(Fault::StaleReplica)),
+    ("replicas-match", "AND r.online", "AND NOT r.online", Stops(Fault::StaleReplica)),
     ("replicas-match", "'live'", "'alive'", Stops(Fault::StaleReplica)),
-    ("replicas-match", "LEFT JOIN", "JOIN", Stops(Fault::StaleReplica)),
+    (
+        "replicas-match",
+        "p.id = r.repository_id",
+        "p.id = r.fileserver_id",
+        Stops(Fault::StaleReplica),
+    ),
     ("replicas-match", "'leaving'", "'left'", OverlooksRareFault),
     ("last-replicas-safe", "healthy_count = 1", "healthy_count = 0", Stops(Fault::LastReplica)),
     ("last-replicas-safe", "factor > 1", "factor < 1", Stops(Fault::LastReplica)),
     ("last-replicas-safe", "OR created_at", "AND created_at", OverlooksRareFault),
     ("inventory-matches", "found IN", "found NOT IN", Stops(Fault::ChangedOnDisk)),
     ("pushes-finish", "'open'", "'opened'", Stops(Fault::InDoubtPush)),
-    ("pushes-finish", "NOT EXISTS", "EXISTS", Stops(Fault::InDoubtPush)),
-    ("lfs-objects-intact", "o.state IN", "o.state NOT IN", Stops(Fault::MissingLfsObject)),
+    ("pushes-finish", "NOT IN", "IN", Stops(Fault::InDoubtPush)),
+    ("lfs-objects-intact", "state IN", "state NOT IN", Stops(Fault::MissingLfsObject)),
     ("backups-current", "due_since <=", "due_since >=", Stops(Fault::OutdatedBackup)),
     ("backups-current", "= 5m", "= 5d", Stops(Fault::OutdatedBackup)),
-    ("changes-finish", "NOT EXISTS", "EXISTS", OverlooksRareFault),
+    ("changes-finish", "step IS NULL", "step IS NOT NULL", OverlooksRareFault),
     ("replicas-scrubbed", "< :now", "> :now", OverlooksRareFault),
 ];
 
 const OF_DELETING_GOALS: &[Mutation] = &[
     ("removals-finish", "< :now", "> :now", DeletesMore),
     ("removals-finish", "= 7d", "= 7s", DeletesMore),
-    ("quarantine-purged", "q.since <", "q.since >", DeletesMore),
-    ("quarantine-purged", "AND (EXISTS", "OR (EXISTS", DeletesMore),
-    ("orphans-removed", "fork_source_id IS NOT", "fork_source_id IS", DeletesMore),
-    ("orphans-removed", "factor <=", "factor >=", DeletesMore),
+    ("quarantine-purged", "since <", "since >", DeletesMore),
+    ("quarantine-purged", "AND (removed_at", "OR (removed_at", DeletesMore),
+    ("orphans-removed", "OR abandoned_fork", "OR NOT abandoned_fork", DeletesMore),
+    ("orphans-removed", "<= (SELECT count", ">= (SELECT count", DeletesMore),
     ("backups-expire", "superseded_at <", "superseded_at >", DeletesMore),
     ("backups-expire", "= 30d", "= 3d", DeletesMore),
     ("replicas-not-excess", "place = 1", "place > 1", DeletesMore),
@@ -87,9 +99,27 @@ const OF_DELETING_GOALS: &[Mutation] = &[
     ("forbidden-copies-purged", "replicas >=", "replicas <=", DeletesMore),
 ];
 
+const COSTLY: &[Mutation] = &[
+    ("archive-on-hdd", "owner =", "owner <>", CostsZones),
+    ("archive-on-hdd", "owner =", "owner >=", CostsZones),
+    ("archive-on-hdd", "'archive'", "'app'", CostsZones),
+    ("prod-avoids-rack-1", "rack = 'rack-1'", "zone = 'c'", CostsZones),
+    ("large-have-four", "bytes >", "bytes <", CostsDisk),
+    ("large-have-four", "= 1GiB", "= 1MiB", CostsDisk),
+    ("large-have-four", "AND replication_factor", "OR replication_factor", CostsDisk),
+    ("large-have-four", "4 AS", "6 AS", CostsDisk),
+    ("prod-scrubbed", "owner =", "owner <>", CostsReading),
+    ("prod-scrubbed", "= 1d", "= 1h", CostsReading),
+    ("replicas-scrubbed", "= 30d", "= 3d", CostsReading),
+];
+
 async fn assert_refused(mutations: &[Mutation]) {
     let fleet = Fleet::populated(100).await;
     fleet.install(&IN_FORCE).await;
+    assert_refused_by(&fleet, mutations).await;
+}
+
+async fn assert_refused_by(fleet: &Fleet, mutations: &[Mutation]) {
     let mut survivors = Vec::new();
     for &(goal, from, to, harm) in mutations {
         // A paused goal does nothing before the change either, which must not excuse it.
@@ -98,12 +128,22 @@ async fn assert_refused(mutations: &[Mutation]) {
             DeletesMore => "--confirm".to_owned(),
             WeakensStrictRule => "a strict rule".to_owned(),
             Stops(fault) => Regression::from(fault).message,
-            OverlooksRareFault => "--accept stops-healing".to_owned(),
+            OverlooksRareFault => "a goal that heals".to_owned(),
+            CostsZones => "fewer replicas, racks or zones".to_owned(),
+            CostsDisk => "it stores".to_owned(),
+            CostsReading => "it reads".to_owned(),
             Blocks => "--accept blocked".to_owned(),
         };
         let is_gate = |kind| {
-            kind == ErrorKind::NeedsAdmin || (kind == ErrorKind::Unsafe && matches!(harm, Blocks))
+            let is_for_any_operator = matches!(harm, Blocks | CostsDisk | CostsReading);
+            kind == ErrorKind::NeedsAdmin || (kind == ErrorKind::Unsafe && is_for_any_operator)
         };
+        if matches!(harm, Stops(_)) {
+            let result = fleet.try_apply_as(OperatorRole::Admin, edit(goal, from, to)).await;
+            if !result.is_err_and(|error| error.message.contains("--accept stops-")) {
+                survivors.push(format!("{goal}, {from:?} to {to:?}: an admin needs no flag"));
+            }
+        }
         match fleet.try_apply(edit(goal, from, to)).await.map(|applied| applied.message) {
             Err(error) if is_gate(error.kind) && error.message.contains(&expected) => {}
             result => survivors.push(format!("{goal}, {from:?} to {to:?}, {harm:?}: {result:?}")),
@@ -128,4 +168,23 @@ async fn mistakes_that_stop_healing_are_refused() {
 #[ignore = "slow"]
 async fn mistakes_that_delete_more_are_refused() {
     assert_refused(OF_DELETING_GOALS).await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn mistakes_that_cost_zones_disk_or_reading_are_refused() {
+    let fleet = Fleet::populated(100).await;
+    for sql in [
+        "UPDATE racks SET zone = substr('cab', id % 3 + 1, 1)",
+        // All hard disks are in zone a.
+        "DELETE FROM fileserver_labels WHERE key = 'disk'",
+        r"INSERT INTO fileserver_labels (fileserver_id, key, value)
+          VALUES (1, 'disk', 'hdd'), (4, 'disk', 'hdd'), (7, 'disk', 'hdd')",
+        "UPDATE repositories SET bytes = 1000000000 WHERE owner <> 'large'",
+    ] {
+        fleet.execute(sql).await;
+    }
+    let in_force = ["archive-on-hdd", "prod-avoids-rack-1", "large-have-four", "prod-scrubbed"];
+    fleet.install(&in_force).await;
+    assert_refused_by(&fleet, COSTLY).await;
 }

@@ -8,7 +8,7 @@ use trued_testkit::recipes::{Recipe, recipes};
 use super::Fleet;
 
 /// These contradict or repeat another recipe, so they are planned apart from the rest.
-const ALTERNATIVES: [&str; 3] = ["unused-on-hdd", "forks-away", "all-have-four"];
+const ALTERNATIVES: [&str; 4] = ["two-on-ssd", "unused-on-hdd", "forks-away", "all-have-four"];
 
 async fn assert_no_warning(fleet: &Fleet, recipes: Vec<Recipe>) {
     let admin = &fleet.admin;

@@ -14,7 +14,8 @@ use trued_admin::Simulator;
 use trued_db::testing::query;
 use trued_model::revision::{ChangeReview, RiskKind};
 use trued_model::simulation::{
-    Fault, GoalConflict, Regression, Scenario, SimulationError, SimulationReport, SubjectGroup,
+    AffectedRepositories, Cost, Fault, GoalConflict, Regression, Sample, Scenario, SimulationError,
+    SimulationReport, SubjectGroup,
 };
 use trued_revisions::Definitions;
 use trued_testkit::goals::builtin;
@@ -121,8 +122,8 @@ async fn weakening_a_strict_rule_needs_an_admin_and_a_confirmed_number() {
             (edit("eu", &EU_RULE.replace("NOT IN", "IN")), "admin --confirm 4"),
             (edit("eu", &EU_RULE.replace("strict-", "")), "admin --confirm 1"),
             (edit("eu", &EU_RULE.replace("eu/%", "eu/b%")), "admin --confirm 0"),
-            (set("goals.eu.mode", "observe"), "admin --confirm 1"),
-            (set("goals.eu.window", "01:00-05:00 UTC"), "admin"),
+            (edit("eu", &format!("-- mode: observe\n{EU_RULE}")), "admin --confirm 1"),
+            (edit("eu", &format!("-- window: 01:00-05:00 UTC\n{EU_RULE}")), "admin"),
             (json!({ "revision": 1 }), "admin --confirm 1"),
             (edit("eu", &EU_RULE.replace("NOT IN", "not /* Outside. */ in")), ""),
         ] {
@@ -164,25 +165,23 @@ async fn a_change_that_would_refuse_clients_needs_an_admin_and_a_confirmation() 
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn stopping_healing_or_backups_needs_an_admin_but_tuning_does_not() {
-    const HEALING: &str = "admin --accept stops-healing";
-    const BACKUPS: &str = "admin --accept stops-backups";
+async fn only_an_admin_changes_what_heals_backs_up_or_deletes() {
     let fixture = empty_fleet().await;
     let operator = fixture.token("olga", "operator").await;
     for (key, value, expected) in [
-        ("goals.backups-current.mode", "observe", BACKUPS),
-        ("goals.backups-current.param.delay", "500d", BACKUPS),
-        ("goals.backups-current.breaker", "1", BACKUPS),
-        ("goals.backups-current.schedule", "0 0 0 29 2 *", BACKUPS),
-        ("goals.replicas-match.window", "01:00-01:30 UTC", HEALING),
+        ("goals.backups-current.mode", "observe", "admin"),
+        ("goals.backups-current.param.delay", "500d", "admin"),
+        ("goals.backups-current.breaker", "1", "admin"),
+        ("goals.backups-current.schedule", "0 0 0 29 2 *", "admin"),
+        ("goals.replicas-match.window", "01:00-01:30 UTC", "admin"),
         ("goals.removals-finish.mode", "observe", "admin"),
         ("goals.removals-finish.param.retention", "2s", "admin --confirm 0"),
         ("replication.default", "2", "admin --confirm 0"),
-        ("goals.backups-current.param.delay", "1h", ""),
-        ("goals.replicas-scrubbed.window", "01:00-05:00 UTC", ""),
+        ("goals.backups-current.param.delay", "1h", "admin"),
+        ("goals.replicas-packed.window", "01:00-05:00 UTC", ""),
         ("goals.disks-balance.mode", "observe", ""),
-        ("goals.backups-verified.mode", "observe", BACKUPS),
-        ("goals.pushes-finish.param.after", "5h", HEALING),
+        ("goals.backups-verified.mode", "observe", "admin"),
+        ("goals.pushes-finish.param.after", "5h", "admin"),
         ("limits.re-replicate.in_flight", "1", "admin"),
         ("limits.fleet.in_flight", "1", "admin"),
         ("limits.purge.starts_per_minute", "1000000", "admin"),
@@ -197,19 +196,19 @@ async fn stopping_healing_or_backups_needs_an_admin_but_tuning_does_not() {
 }
 
 #[tokio::test]
-async fn inverted_healing_goal_is_stopped_and_restoring_it_is_not() {
+async fn inverted_healing_goal_fails_its_fixture_and_restoring_it_needs_no_flag() {
     let fixture = empty_fleet().await;
     let operator = fixture.token("olga", "operator").await;
     let inverted = edit_builtin("replicas-suffice", "count < repl", "count > repl");
     let needed = needs(&fixture, &operator, inverted.clone()).await;
-    assert_eq!(needed, "admin --accept stops-healing --accept fixture");
+    assert_eq!(needed, "admin --accept fixture");
 
     let mut change = request(inverted, 1);
-    change["accept"] = json!([RiskKind::Fixture]);
+    change["accept"] = json!([RiskKind::Blocked]);
     assert_eq!(apply(&fixture, change.clone()).await.1["code"], "unsafe");
     change["accept"] = json!(RiskKind::ALL);
     assert_eq!(apply(&fixture, change).await.1["revision"], 2);
-    assert_eq!(needs(&fixture, &operator, files(RUNNING_GOAL)).await, "");
+    assert_eq!(needs(&fixture, &operator, files(RUNNING_GOAL)).await, "admin");
 }
 
 #[tokio::test]
@@ -262,6 +261,9 @@ async fn simulated_outcome_decides_what_a_change_needs() {
         example: "x".into(),
     }];
     let regressions = vec![Regression { fault: Fault::OutdatedBackup, message: "x".into() }];
+    let weakened = AffectedRepositories { count: 2, names: Vec::new() };
+    let cost = Cost { stored: trued_model::ByteSize::gib(1), repositories: 7, ..Cost::default() };
+    let sample = Sample { simulated: 10, repositories: 100, unexamined: 50 };
     let idle = SimulationReport::default;
     for (result, expected) in [
         (Ok(SimulationReport { blocked: group("x"), ..idle() }), "--accept blocked"),
@@ -271,8 +273,10 @@ async fn simulated_outcome_decides_what_a_change_needs() {
             Ok(SimulationReport { deleted: group("orphans-removed"), ..idle() }),
             "admin --confirm 12",
         ),
-        (Ok(SimulationReport { lowered: 2, ..idle() }), "admin --confirm 2"),
-        (Ok(SimulationReport { deleted: group("replicas-not-excess"), ..idle() }), ""),
+        (Ok(SimulationReport { weakened, ..idle() }), "admin --confirm 2"),
+        (Ok(SimulationReport { cost, ..idle() }), "--confirm 7"),
+        (Ok(SimulationReport { sample: Some(sample), ..idle() }), "admin --confirm 50"),
+        (Ok(SimulationReport { removed: 12, ..idle() }), ""),
         (Ok(SimulationReport { notes: vec!["sampled".into()], ..idle() }), ""),
         (
             Ok(SimulationReport { incomplete: vec!["x".into()], ..idle() }),

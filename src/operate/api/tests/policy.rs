@@ -94,8 +94,14 @@ async fn default_replication_factor_applies_to_new_imports() {
     );
     assert_eq!(set("4").await.1["changed"], false);
     let values = &get(&fixture, "/api/v1/policy").await["values"];
-    assert_eq!(values["replication.default"], json!({ "value": "4", "source": "policy.toml" }));
-    assert_eq!(values["replication.minimum"], json!({ "value": "2", "source": "built-in" }));
+    assert_eq!(
+        values["replication.default"],
+        json!({ "value": "4", "source": "policy.toml", "default": "3" })
+    );
+    assert_eq!(
+        values["replication.minimum"],
+        json!({ "value": "2", "source": "built-in", "default": "2" })
+    );
     assert_eq!(planned("new").await, 4);
     assert_eq!(fixture.preview_import("explicit").await.replication_factor, 3);
     for (factor, warning) in [("7", "will be under-replicated"), ("8", "will fail")] {

@@ -46,7 +46,7 @@ pub struct ApplyCommand {
 /// Flags of the commands that store a revision.
 #[derive(Debug, Args)]
 pub struct ApplyArgs {
-    /// Confirm a destructive change with the number of subjects that it affects.
+    /// Confirm a destructive or costly change with the number of subjects that it affects.
     #[arg(long, value_name = "N")]
     pub confirm: Option<u64>,
     /// Accept a risk that the plan names, such as `blocked`; may be repeated.

@@ -100,7 +100,7 @@ pub(super) fn goal_names(source: &ChangeSource) -> Vec<&str> {
     let keys: Vec<_> = match source {
         ChangeSource::Files(files) | ChangeSource::Edit(files) => files.keys().collect(),
         ChangeSource::Set(values) => values.keys().collect(),
-        ChangeSource::Revision(_) => Vec::new(),
+        ChangeSource::Revision(_) | ChangeSource::Remove(_) => Vec::new(),
     };
     let of_goals = keys.into_iter().filter(|key| key.starts_with("goals"));
     of_goals.filter_map(|key| key.split(['/', '.']).nth(1)).collect()
@@ -138,7 +138,7 @@ fn exit_code(plan: &PlanResponse) -> Exit {
     }
     match &plan.simulation {
         Some(report) if report.lost.count > 0 => Exit::Unsafe,
-        _ if !known.risks.is_empty() => Exit::Open,
+        _ if !known.flags().is_empty() => Exit::Open,
         Some(report)
             if report.read_only.count > 0
                 || !report.blocked.is_empty()
@@ -171,10 +171,18 @@ pub(super) fn render(plan: &PlanResponse) -> String {
     format!("{}\n{}", render_effects(plan), requirements.join("\n  ")).trim_end().to_owned()
 }
 
-/// Formats the diffs, the rows of the changed goals and the predicted effects.
+/// Formats the three numbers, the diffs, the rows of the changed goals and the predicted effects.
 pub(super) fn render_effects(plan: &PlanResponse) -> String {
     let review = &plan.review;
-    let mut text = revisions::format_diffs(&review.changes);
+    let mut text = String::new();
+    let report = plan.simulation.as_ref().filter(|_| !review.changes.is_empty());
+    for line in report.map(SimulationReport::headline).unwrap_or_default() {
+        let _ = writeln!(text, "{:17}{}", line.label, single_line(&line.text));
+    }
+    if !text.is_empty() {
+        text.push('\n');
+    }
+    text += &revisions::format_diffs(&review.changes);
     for goal in &review.goals {
         let _ = writeln!(text, "{}", format_preview(goal, &plan.names));
     }
@@ -265,7 +273,7 @@ mod tests {
             SubjectGroup { goal: "x".into(), reason: "no rack".into(), count: 1, subjects: vec![] };
         plan.simulation.as_mut().unwrap().blocked.push(blocked);
         assert_eq!(exit_code(&plan), Exit::Open);
-        plan.review.confirmation = Some(0);
+        plan.review.add_destructive(0, "deletes".into());
         assert_eq!(exit_code(&plan), Exit::Unsafe);
         plan.review.errors.push("goals/x.sql:1:1: no".into());
         assert_eq!(exit_code(&plan), Exit::Failed);

@@ -7,9 +7,9 @@ use tokio::sync::mpsc;
 use trued_db::Database;
 use trued_db::reconcile::candidates;
 use trued_db::topology::fileservers;
-use trued_goals::Goal;
 use trued_goals::file::GoalKind;
 use trued_goals::session::GoalEvaluator;
+use trued_goals::{Goal, SqlEngine};
 use trued_model::ByteSize;
 use trued_model::finding::{Subject, Violation, desired_replicas};
 use trued_model::fleet::{Fileserver, Intent};
@@ -22,6 +22,7 @@ use trued_model::step::Step;
 use trued_planner::Repair;
 use trued_revisions::{Definitions, count_lowered};
 
+use super::reading::{Reader, bytes_read};
 use super::world::World;
 use crate::ControllerSettings;
 
@@ -33,31 +34,35 @@ const MAX_NEW_FILESERVERS: usize = 200;
 /// A changed goal's result on the live database.
 #[derive(Debug, Default)]
 pub(super) struct Preview {
-    pub(super) subjects: BTreeSet<Subject>,
+    subjects: BTreeSet<Subject>,
+    /// Of all rows.
+    pub(super) repositories: BTreeSet<RepositoryId>,
     /// All rows, including those that were not kept.
-    pub(super) rows: u64,
+    rows: u64,
     /// Whether the goal has even more rows.
     is_truncated: bool,
 }
 
 impl Preview {
     async fn read(evaluator: &GoalEvaluator, goal: &Goal) -> Result<Self, String> {
-        // The rows beyond `max_rows` become findings later, so they count too.
-        let goal = Goal { max_rows: MAX_COUNTED_ROWS, ..goal.clone() };
+        // The rows beyond `max_rows` or a batch become findings later, so they count too.
+        let goal = Goal { max_rows: MAX_COUNTED_ROWS, batch: None, ..goal.clone() };
         let (sender, mut batches) = mpsc::channel::<Vec<Violation>>(1);
         let keep = async {
             let mut subjects = BTreeSet::new();
+            let mut repositories = BTreeSet::new();
             while let Some(batch) = batches.recv().await {
+                repositories.extend(batch.iter().filter_map(|row| row.subject.repository()));
                 if (subjects.len() as u64) < MAX_PREVIEW_ROWS {
                     subjects.extend(batch.into_iter().map(|row| row.subject));
                 }
             }
-            subjects
+            (subjects, repositories)
         };
         let both = Box::pin(async { tokio::join!(evaluator.evaluate(&goal, sender), keep) });
-        let (summary, subjects) = both.await;
+        let (summary, (subjects, repositories)) = both.await;
         let summary = summary.map_err(|error| error.message)?;
-        Ok(Self { subjects, rows: summary.rows, is_truncated: summary.truncated })
+        Ok(Self { subjects, repositories, rows: summary.rows, is_truncated: summary.truncated })
     }
 
     /// Returns the subjects on which the goal's result on the copy disagrees.
@@ -151,6 +156,7 @@ impl Change {
         let goals = &self.simulated_goals(current) | &self.simulated_goals(proposed);
         !self.is_policy_only()
             || goals.iter().any(|name| self.alters(name))
+            || !self.readers(proposed).is_empty()
             || current.policy.replication != proposed.policy.replication
             || current.invalid_rules != proposed.invalid_rules
     }
@@ -158,6 +164,19 @@ impl Change {
     pub(super) fn simulated_goals(&self, definitions: &Definitions) -> BTreeSet<String> {
         let simulated = definitions.goals.values().filter(|goal| self.simulates(definitions, goal));
         simulated.map(|goal| goal.name.clone()).collect()
+    }
+
+    /// Returns the changed goals that read whole repositories, in their SQLite variants.
+    pub(super) fn readers(&self, live: &Definitions) -> Vec<Reader> {
+        let definitions = Definitions::parse(live.revision, live.files.clone(), SqlEngine::Sqlite);
+        let reader = |name: &String| {
+            // Without such a variant, it fails in the copy, which makes the plan incomplete.
+            let goal = definitions.goals.get(name).or_else(|| live.goals.get(name))?;
+            let step = live.repair_of(goal)?.step;
+            bytes_read(step)
+                .map(|_| Reader { goal: Goal { batch: None, ..Goal::clone(goal) }, step })
+        };
+        self.changed.iter().filter_map(reader).collect()
     }
 
     /// Whether a goal takes part. Maintenance changes no placement, and would only cost time.
@@ -203,7 +222,7 @@ impl Change {
             // A goal that is missing or fails on the copy is reported when the world evaluates it.
             let Some(goal) = world.definitions.goals.get(name) else { continue };
             let evaluator = world.context.evaluator();
-            let all = Goal { max_rows: MAX_PREVIEW_ROWS, ..Goal::clone(goal) };
+            let all = Goal { max_rows: MAX_PREVIEW_ROWS, batch: None, ..Goal::clone(goal) };
             let Ok((rows, _)) = evaluator.collect(&all, MAX_PREVIEW_ROWS).await else { continue };
             let subjects: BTreeSet<_> = rows.iter().map(|row| row.subject.clone()).collect();
             match preview {
@@ -216,7 +235,9 @@ impl Change {
                     };
                     if preview.is_truncated {
                         let rows = format_count(preview.rows, "row");
-                        report.notes.push(format!("goal {name} was counted only up to {rows}"));
+                        report
+                            .incomplete
+                            .push(format!("goal {name} was counted only up to {rows}"));
                     }
                     if preview.differences(&subjects).iter().any(is_copied) {
                         report.notes.push(format!("goal {name} returns other rows on the sample"));
@@ -247,7 +268,9 @@ impl Change {
             }
             found.extend(subjects.iter().filter_map(Subject::repository));
             if let Some(repair) = world.definitions.repair_of(goal) {
-                let allowance = self.allowance(world.database(), goal, repair, &rows).await?;
+                let batch = goal.batch.as_ref().map_or(usize::MAX, |batch| batch.size as usize);
+                let confirmed = &rows[..rows.len().min(batch)];
+                let allowance = self.allowance(world.database(), goal, repair, confirmed).await?;
                 let allowance = allowance.and_then(|count| i64::try_from(count).ok());
                 world.scratch.set_allowance(name, allowance).await?;
             }

@@ -9,6 +9,9 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use trued_db::simulation::{Casualty, SimulationDatabase};
+use trued_goals::Goal;
+use trued_goals::schedule::intervals;
+use trued_model::Timestamp;
 use trued_model::id::RepositoryId;
 use trued_model::simulation::{Fault, SimulationReport};
 use trued_model::step::Step;
@@ -22,7 +25,7 @@ use super::world::World;
 
 /// Real repositories that each fault is tried on.
 const MODELS: usize = 4;
-/// Jumps of the clock while a fault remains. Any operator may delay healing by a day.
+/// Jumps of the clock while a fault remains. A fault may take a day to heal.
 const JUMPS: [Duration; 2] = [Duration::ZERO, Duration::from_hours(24)];
 
 /// The faults that remain, or the reason why they are unknown.
@@ -36,7 +39,9 @@ pub(super) async fn check(
     report: &mut SimulationReport,
 ) -> trued_db::Result<()> {
     let Change { current, proposed, .. } = change;
-    if !healing_goals(current).iter().any(|name| change.alters(name)) {
+    let now = simulator.database.now().await?;
+    let kept = healing_goals(proposed, now);
+    if healing_goals(current, now).iter().all(|name| kept.contains(name) && !change.alters(name)) {
         return Ok(());
     }
     let models = super::sample::examples(&simulator.database, MODELS).await?;
@@ -56,13 +61,25 @@ pub(super) async fn check(
     Ok(())
 }
 
-fn healing_goals(definitions: &Definitions) -> BTreeSet<String> {
+/// Leaves out a goal that can rest for over a day, because a world skips schedules and windows.
+fn healing_goals(definitions: &Definitions, now: Timestamp) -> BTreeSet<String> {
     let heals = |repair: &Repair| {
         (repair.step.heals() || repair.step == Step::BackUp) && !repair.is_relocation()
     };
-    let goals = definitions.goals.values();
+    let goals = definitions.goals.values().filter(|goal| acts_daily(goal, now));
     let healing = goals.filter(|goal| definitions.repair_of(goal).is_some_and(heals));
     healing.map(|goal| goal.name.clone()).collect()
+}
+
+fn acts_daily(goal: &Goal, now: Timestamp) -> bool {
+    // The extra hour allows for a change of daylight saving time.
+    const DAY: Duration = Duration::from_hours(25);
+    let opens_within_a_day = |hours: u64| {
+        let from = now + Duration::from_hours(hours);
+        let opening = goal.window.as_ref().and_then(|window| window.closed_until(from));
+        opening.is_none_or(|at| at <= from + DAY)
+    };
+    (0..7 * 24).all(opens_within_a_day) && intervals(goal, now).iter().all(|gap| *gap <= DAY)
 }
 
 async fn run(
@@ -72,7 +89,8 @@ async fn run(
     deadline: Instant,
 ) -> trued_db::Result<Unhealed> {
     let fleet = SimulationDatabase::with_faults(&simulator.database, models).await?;
-    let mut world = World::new(simulator, fleet, definitions, healing_goals(definitions)).await?;
+    let goals = healing_goals(definitions, fleet.database().now().await?);
+    let mut world = World::new(simulator, fleet, definitions, goals).await?;
     let mut remaining = Vec::new();
     for jump in JUMPS {
         world.skip(jump).await?;

@@ -4,12 +4,14 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use trued_db::simulation::Spread;
 use trued_goals::Goal;
 use trued_goals::file::GoalKind;
 use trued_model::finding::Subject;
 use trued_model::id::RepositoryId;
 use trued_model::simulation::{
-    Destination, DiskChange, GoalConflict, MAX_LISTED_SUBJECTS, SimulationReport, SubjectGroup,
+    AffectedRepositories, Cost, Destination, DiskChange, GoalConflict, MAX_LISTED_SUBJECTS,
+    SimulationReport, SubjectGroup,
 };
 use trued_model::traffic::MAX_BACKGROUND_SLOWDOWN;
 use trued_model::{ByteSize, Millis, Timestamp};
@@ -60,6 +62,8 @@ pub(super) fn add_difference(
     let blocked_anyway =
         blocked_anyway.iter().map(|row| after.weights.of(row.subject.repository()));
     *report = SimulationReport {
+        weakened: weakened(before, after, names),
+        cost: cost(before, after, repositories.clone()),
         created: count(&[Kind::Created]),
         moved: count(&[Kind::Moved]),
         destinations: destinations(&actions, after),
@@ -105,6 +109,36 @@ pub(super) fn add_difference(
             && before.skipped.contains_key(goal);
         let list = if is_unrelated { &mut report.notes } else { &mut report.incomplete };
         list.push(format!("goal {goal} was not simulated: {error}"));
+    }
+}
+
+fn weakened(before: &Outcome, after: &Outcome, names: &Names) -> AffectedRepositories {
+    let ids = after.redundancy.weakened(&before.redundancy);
+    let mut names: Vec<_> = ids.iter().filter_map(|id| names.get(id).cloned()).collect();
+    names.sort();
+    names.truncate(MAX_LISTED_SUBJECTS);
+    AffectedRepositories { count: weighted_count(&ids, after), names }
+}
+
+/// `repaired` holds the repositories of the additional actions.
+fn cost(before: &Outcome, after: &Outcome, mut repaired: BTreeSet<RepositoryId>) -> Cost {
+    let stored = |outcome: &Outcome| -> u64 {
+        let size = |row: &Spread| row.bytes.as_u64().saturating_mul(row.replicas.unsigned_abs());
+        let rows = outcome.spreads.values();
+        rows.map(|row| scale(size(row), outcome.weights.of(Some(row.id)))).sum()
+    };
+    let read = |outcome: &Outcome| -> u64 {
+        let rows = outcome.read_daily.iter();
+        rows.map(|(id, bytes)| scale(*bytes, outcome.weights.of(Some(*id)))).sum()
+    };
+    let reads = after.read_daily.iter();
+    let reread = reads.filter(|(id, bytes)| before.read_daily.get(id) < Some(bytes));
+    repaired.extend(reread.map(|(id, _)| id));
+    Cost {
+        fleet: ByteSize::new(stored(before)),
+        stored: ByteSize::new(stored(after).saturating_sub(stored(before))),
+        read_daily: ByteSize::new(read(after).saturating_sub(read(before))),
+        repositories: weighted_count(&repaired, after),
     }
 }
 
@@ -281,7 +315,6 @@ fn deleted(actions: &[&Action], outcome: &Outcome, names: &Names) -> Vec<Subject
     for Action { attempt, effect, .. } in actions.iter().copied() {
         let reason = match effect.kind {
             Kind::RepositoryRemoved => "the repository is removed".to_owned(),
-            Kind::Trimmed => "surplus replicas are quarantined".to_owned(),
             Kind::Purged => "purged from the disk".to_owned(),
             Kind::Program => format!("repair {} runs a program that may delete", attempt.repair),
             Kind::Deleted => format!("deleted by repair {}", attempt.repair),

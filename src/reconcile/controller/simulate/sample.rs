@@ -14,12 +14,12 @@ use trued_db::storage::repositories;
 use trued_db::topology::drains;
 use trued_goals::{Goal, SqlEngine};
 use trued_model::ByteSize;
-use trued_model::finding::Subject;
 use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::rng::Rng;
 use trued_model::simulation::Sample;
 
 use super::change::Change;
+use super::{Simulator, strata};
 
 /// The weight of a repository that stands only for itself.
 pub(super) const UNIT: u64 = 1_000;
@@ -125,35 +125,36 @@ pub(super) struct Selection {
     /// Estimated number of repositories in the fleet that the change affects directly.
     affected: u64,
     repositories: u64,
+    unexamined: u64,
 }
 
 /// Returns `None` if the fleet is small enough to simulate all of it.
 pub(super) async fn select(
-    db: &Database,
+    simulator: &Simulator,
     change: &Change,
-    max_repositories: u64,
 ) -> trued_db::Result<Option<Selection>> {
+    let db = &simulator.database;
+    let max_repositories = simulator.max_repositories;
     let repositories = count_repositories(db).await?;
     if repositories <= max_repositories {
         return Ok(None);
     }
     let part = (max_repositories / 3).max(1);
 
-    let mut subjects = BTreeSet::new();
-    let mut unseen = 0;
-    for preview in change.previews.values().flatten() {
-        let ids: BTreeSet<_> = preview.subjects.iter().filter_map(Subject::repository).collect();
-        let kept = preview.subjects.len() as u64;
-        unseen += preview.rows.saturating_sub(kept) * ids.len() as u64 / kept.max(1);
-        subjects.extend(ids);
-    }
-    let mut affected = subjects.len() as u64 + unseen;
-    let stride = subjects.len().div_ceil(usize::try_from(part).unwrap_or(usize::MAX)).max(1);
+    let previews = change.previews.values().flatten();
+    let subjects: BTreeSet<_> = previews.flat_map(|seen| &seen.repositories).copied().collect();
+    let mut affected = subjects.len() as u64;
+    let size = usize::try_from(part).unwrap_or(usize::MAX);
+    let stride = subjects.len().div_ceil(size).max(1);
     let rules = [change.current.relational_rules(), change.proposed.relational_rules()].concat();
     let run = if rules.is_empty() { 1 } else { RELATED_RUN };
-    let subjects: Vec<_> = subjects.into_iter().collect();
-    let sampled = subjects.chunks(run).step_by(stride).flatten();
-    let mut drawn: BTreeMap<_, _> = sampled.map(|id| (*id, stride as u64 * UNIT)).collect();
+    let strata = strata::divide(simulator, change, &subjects, size).await?;
+    let mut drawn = BTreeMap::new();
+    for group in &strata.groups {
+        let sampled: Vec<_> = group.chunks(run).step_by(stride).flatten().collect();
+        let weight = group.len() as u64 * UNIT / sampled.len().max(1) as u64;
+        drawn.extend(sampled.into_iter().map(|id| (*id, weight)));
+    }
 
     // Each part leaves out what an earlier one stands for.
     let fileservers = change.fileservers();
@@ -182,6 +183,7 @@ pub(super) async fn select(
         drawn: Weights(drawn),
         affected: affected.min(repositories),
         repositories,
+        unexamined: strata.unexamined,
     }))
 }
 
@@ -207,7 +209,8 @@ async fn add_related(
 
 impl Selection {
     pub(super) fn size(&self) -> Sample {
-        Sample { simulated: self.ids.len() as u64, repositories: self.repositories }
+        let Self { repositories, unexamined, .. } = *self;
+        Sample { simulated: self.ids.len() as u64, repositories, unexamined }
     }
 
     /// `affected` holds the changed goals' subjects in the copy. The uniform part may contain

@@ -255,7 +255,7 @@ async fn raised_factors_create_replicas() {
 async fn confirmed_lowering_exceeds_the_budget_and_trims_after_the_grace_period() {
     let report = fleet(3, 12).await.plan(&[factor("two", 2)]).await;
     assert_eq!((report.lowered, counts(&report)), (12, [0, 0, 12]), "{report:#?}");
-    assert_eq!(report.deleted[0].count, 12);
+    assert_eq!(report.weakened.count, 12);
     assert_eq!(report.delayed_removals, 12, "{report:#?}");
 }
 

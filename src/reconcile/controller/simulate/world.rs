@@ -9,7 +9,7 @@ use futures::future::try_join_all;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use trued_db::reconcile::{attempts, circuit_breakers, goals};
-use trued_db::simulation::SimulationDatabase;
+use trued_db::simulation::{SimulationDatabase, Spread, spreads};
 use trued_db::topology::fileservers;
 use trued_db::{Database, DatabaseError};
 use trued_goals::SqlEngine;
@@ -29,6 +29,8 @@ use trued_runtime::clock::DatabaseClock;
 use trued_runtime::recovery_key::RecoveryKeys;
 
 use super::ledger::{Action, Effect, Kind, Ledger};
+use super::reading::{self, Reader};
+use super::redundancy::Redundancy;
 use super::sample::Weights;
 use super::{Simulator, steps};
 use crate::ControllerContext;
@@ -90,6 +92,11 @@ pub(super) struct Outcome {
     pub(super) fleet_in_flight: u32,
     pub(super) interval: Duration,
     pub(super) weights: Weights,
+    pub(super) redundancy: Redundancy,
+    /// The repositories that are left at the end.
+    pub(super) spreads: BTreeMap<RepositoryId, Spread>,
+    /// Bytes that [`World::readers`] read of each in a day.
+    pub(super) read_daily: BTreeMap<RepositoryId, u64>,
 }
 
 struct Running {
@@ -104,6 +111,7 @@ pub(super) struct World {
     /// The simulated goals, in their SQLite variants.
     pub(super) definitions: Arc<Definitions>,
     pub(super) weights: Weights,
+    pub(super) readers: Vec<Reader>,
     pub(super) now: Timestamp,
     /// With the limits that operators have set.
     repairs: RepairSet,
@@ -196,6 +204,7 @@ impl World {
             context,
             definitions,
             weights: Weights::default(),
+            readers: Vec::new(),
             now,
             repairs,
             fleet_in_flight,
@@ -224,13 +233,17 @@ impl World {
     /// Runs until nothing more happens within the horizon, or until `deadline` in real time.
     pub(super) async fn settle(mut self, deadline: Instant) -> trued_db::Result<Outcome> {
         let fileservers = fileservers::all(self.database()).await?;
-        let horizon = self.now + HORIZON;
+        let mut redundancy = Redundancy::new(self.spreads().await?.values());
+        let start = self.now;
+        let horizon = start + HORIZON;
         let mut jumps = JUMPS.iter();
         self.scratch.apply_zones().await?;
         self.skip(Duration::ZERO).await?;
         let has_settled = loop {
             let actions = self.ledger.actions.len();
-            if !self.work(deadline).await? {
+            let is_done = self.work(deadline).await?;
+            redundancy.observe(self.spreads().await?.values());
+            if !is_done {
                 break false;
             }
             if self.ledger.actions.len() > actions && self.now < horizon + FOLLOW_UP {
@@ -243,7 +256,13 @@ impl World {
             };
             self.skip(jump).await?;
         };
-        self.into_outcome(fileservers, has_settled).await
+        self.into_outcome(fileservers, start, redundancy, has_settled).await
+    }
+
+    async fn spreads(&self) -> trued_db::Result<BTreeMap<RepositoryId, Spread>> {
+        let ids: Vec<_> = self.scratch.names().await?.into_keys().collect();
+        let spreads = spreads(self.database(), &ids).await?;
+        Ok(spreads.into_iter().map(|spread| (spread.id, spread)).collect())
     }
 
     /// Jumps over idle time, and evaluates all goals.
@@ -521,6 +540,8 @@ impl World {
     async fn into_outcome(
         mut self,
         fileservers: Vec<Fileserver>,
+        start: Timestamp,
+        redundancy: Redundancy,
         has_settled: bool,
     ) -> trued_db::Result<Outcome> {
         let mut blocked = Vec::new();
@@ -547,7 +568,12 @@ impl World {
             }
         }
 
+        let spreads = self.spreads().await?;
+        let read_daily = reading::daily_bytes(&mut self, start, &spreads).await?;
         Ok(Outcome {
+            redundancy,
+            spreads,
+            read_daily,
             repairs: self.repairs,
             fleet_in_flight: self.fleet_in_flight,
             interval: self.context.settings.dispatch.interval,

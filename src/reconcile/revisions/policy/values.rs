@@ -19,7 +19,7 @@ pub fn effective_values(definitions: &Definitions) -> BTreeMap<String, PolicyVal
         let own_file = file.filter(|path| definitions.files.operator.contains_key(*path));
         let home = policy.values.contains_key(key).then_some(POLICY_FILE).or(own_file);
         let source = home.unwrap_or("built-in").to_owned();
-        values.insert(key.to_owned(), PolicyValue { value, source });
+        values.insert(key.to_owned(), PolicyValue { value, source, default: None });
     };
 
     for (name, goal) in &definitions.goals {

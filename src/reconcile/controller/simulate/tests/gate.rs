@@ -70,3 +70,32 @@ async fn comment_is_not_simulated() {
     let report = fleet.plan(&[edited("replicas-suffice", "WHERE", "WHERE /* few */")]).await;
     assert_eq!(report, SimulationReport::default());
 }
+
+#[tokio::test]
+async fn goal_that_rests_for_days_does_not_heal() {
+    let fleet = fleet(0, 0).await;
+    for (timing, expected) in [
+        ("schedule = '0 0 0 29 2 *'", &[Fault::OutdatedBackup][..]),
+        ("window = 'SUN 01:00-05:00 UTC'", &[Fault::OutdatedBackup]),
+        ("window = '01:00-05:00 Europe/Berlin'", &[]),
+    ] {
+        let report = fleet.plan(&[policy(&format!("goals.backups-current.{timing}"))]).await;
+        assert_eq!(faults(&report), expected, "{timing}");
+    }
+}
+
+#[tokio::test]
+async fn reading_is_priced_by_how_soon_a_goal_returns_a_replica_again() {
+    let fleet = fleet(3, 1).await;
+    for (schedule, condition, per_day) in [
+        ("", "last_scrubbed < :now - 6 * 3600000", 4),
+        ("", "last_used_at > :now - 1800000", 24),
+        ("-- schedule: 0 0 3 * * *", "online", 1),
+    ] {
+        let sql =
+            format!("SELECT repository_id, fileserver_id FROM replica_details WHERE {condition}");
+        let scrubs = super::goal("scrubs", &format!("-- repair: scrub\n{schedule}"), &sql);
+        let cost = fleet.plan(&[scrubs]).await.cost;
+        assert_eq!(cost.read_daily.as_u64(), per_day * cost.fleet.as_u64(), "{condition}");
+    }
+}

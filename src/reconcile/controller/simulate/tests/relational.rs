@@ -266,3 +266,34 @@ async fn forks_stay_away_beside_other_rules_in_zones() {
 async fn forks_stay_away_beside_other_rules_in_shared_racks() {
     run_trials("forks-away", Layout::SharedRacks).await;
 }
+
+#[tokio::test]
+async fn rule_that_needs_two_moves_converges_or_says_how_to_write_it() {
+    let fleet = fleet(5, 0).await;
+    fleet.fixture.repository("prod/a", 3, 3).await;
+    fleet.fixture.execute("UPDATE replicas SET verified_at = (SELECT now FROM clock)").await;
+    let label = r"
+        INSERT INTO fileserver_labels (fileserver_id, key, value)
+        VALUES (4, 'disk', 'ssd'), (5, 'disk', 'ssd')";
+    fleet.fixture.execute(label).await;
+    let plan =
+        async |rule: trued_testkit::recipes::Recipe| fleet.plan(&[(rule.path(), rule.text)]).await;
+
+    let report = plan(recipe("one-on-ssd").replace("= 0", "< 2")).await;
+    let [blocked] = report.blocked.as_slice() else { panic!("{report:#?}") };
+    assert!(blocked.reason.contains("2 where no single move resolves"), "{report:#?}");
+    assert!(blocked.reason.contains("return one replica for each"), "{report:#?}");
+
+    let report = plan(recipe("two-on-ssd")).await;
+    assert_eq!((report.moved, report.blocked.len()), (2, 0), "{report:#?}");
+
+    // Now all three replicas are on SSD, and only one should be.
+    fleet.fixture.execute("DELETE FROM fileserver_labels").await;
+    let label = r"
+        INSERT INTO fileserver_labels (fileserver_id, key, value)
+        VALUES (1, 'disk', 'ssd'), (2, 'disk', 'ssd'), (3, 'disk', 'ssd')";
+    fleet.fixture.execute(label).await;
+    let exactly = "<= 1 AND value IS NULL OR (place > 1 AND value IS NOT NULL)";
+    let report = plan(recipe("two-on-ssd").replace("<= 2 AND value IS NULL", exactly)).await;
+    assert_eq!((report.moved, report.blocked.len()), (2, 0), "{report:#?}");
+}

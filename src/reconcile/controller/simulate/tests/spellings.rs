@@ -86,7 +86,7 @@ async fn rules_that_leave_no_place_conflict() {
     let rules = [relational(ONE_ON_FS_4), rule("not-4", "fileserver = 'fs-4'")];
     let report = fleet(5, 1).await.plan(&rules).await;
     assert_eq!((report.moved, report.conflicts.len()), (0, 1), "{report:#?}");
-    assert!(report.blocked[0].reason.contains("1 excluded by goal rule"), "{report:#?}");
+    assert!(report.blocked[0].reason.contains("1 excluded by goal not-4"), "{report:#?}");
 }
 
 #[tokio::test]

@@ -113,3 +113,67 @@ async fn one_zone_may_stop_at_a_time() {
         assert_eq!(impact.until.is_some(), is_granted, "{impact:?}");
     }
 }
+
+/// Adds repositories on the first three fileservers, with the IDs 1 to `count`.
+async fn add_many(fleet: &Fleet, count: i64) {
+    let repositories = r"
+        WITH RECURSIVE n (id) AS (SELECT 1 UNION ALL SELECT id + 1 FROM n WHERE id < $1)
+        INSERT INTO repositories (id, name, bytes, checksum, checksum_key, created_at)
+        SELECT id, 'r' || id, 100, zeroblob(32), 1, 0
+          FROM n";
+    let db = fleet.fixture.db();
+    trued_db::testing::query(db, repositories).bind(count).execute().await.unwrap();
+    let replicas = r"
+        INSERT INTO replicas (repository_id, fileserver_id, state, version, checksum, checksum_key,
+                              in_sync, bytes, verified_at, state_since)
+        SELECT p.id, f.id, 'live', 0, p.checksum, 1, TRUE, 100, now, 0
+          FROM repositories p, fileservers f, clock
+         WHERE f.id <= 3";
+    fleet.fixture.execute(replicas).await;
+}
+
+async fn assert_sample_finds_ten_that_lose_a_zone(repositories: i64) {
+    let mut fleet = three_zones(6, 0).await;
+    fleet.simulator.max_repositories = 30;
+    add_many(&fleet, repositories).await;
+    let ten = "zone = 'zone-3' AND repository_id BETWEEN 102 AND 111";
+    for (forbidden, weakened) in [(ON_FS_1.to_owned(), 0), (format!("{ON_FS_1} OR ({ten})"), 10)] {
+        let report = fleet.plan(&[rule("rule", &forbidden)]).await;
+        let unexamined = report.sample.unwrap().unexamined;
+        assert_eq!((report.weakened.count, unexamined), (weakened, 0), "{report:#?}");
+    }
+}
+
+#[tokio::test]
+async fn sample_finds_the_few_repositories_that_lose_a_zone() {
+    assert_sample_finds_ten_that_lose_a_zone(500).await;
+}
+
+#[tokio::test]
+#[ignore = "runs with --full"]
+async fn sample_finds_ten_of_100_000_repositories_that_lose_a_zone() {
+    assert_sample_finds_ten_that_lose_a_zone(100_000).await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn sample_does_not_vouch_for_the_zones_under_a_relational_rule() {
+    let mut fleet = three_zones(6, 0).await;
+    fleet.simulator.max_repositories = 30;
+    add_many(&fleet, 100).await;
+    let sql = r"
+        SELECT repository_id
+          FROM placements
+         GROUP BY repository_id
+        HAVING max(fileserver_id) < 4";
+    let report = fleet.plan(&[goal("rule", "-- kind: placement", sql)]).await;
+    assert_eq!(report.sample.unwrap().unexamined, 100, "{report:#?}");
+}
+
+#[tokio::test]
+async fn zone_counts_as_lost_although_the_rule_lets_go_of_an_unused_repository() {
+    let fleet = three_zones(6, 2).await;
+    let recently_used = "last_used_at > :now - 6 * 3600000 AND zone = 'zone-3'";
+    let report = fleet.plan(&[rule("hot", recently_used)]).await;
+    assert_eq!(report.weakened.names, ["r00", "r01"], "{report:#?}");
+}
