@@ -75,7 +75,21 @@ pub fn refusal(
         };
         planner.choose_destination(&request, 0)
     };
-    choose().err().unwrap_or_else(subject_missing)
+    let mut deferral = choose().err().unwrap_or_else(subject_missing);
+    // The finding's own rule may well want those fileservers, but need several moves.
+    if let Deferral::NoDestination { causes } = &mut deferral
+        && fleet.relational_rules.contains(&finding.goal)
+    {
+        let goal = &finding.goal;
+        let own = format!("excluded by goal {goal}");
+        for (cause, _) in causes.iter_mut().filter(|(cause, _)| *cause == own) {
+            *cause = format!(
+                "where no single move resolves the row of goal {goal} (if it takes several, return \
+                 one replica for each; see docs/reference/placement-rules.md)"
+            );
+        }
+    }
+    deferral
 }
 
 impl Planner<'_> {
