@@ -201,6 +201,32 @@ pub async fn of(
     Ok(rows.into_iter().collect())
 }
 
+/// Repositories that [`confined_to_one_zone`] examines, in about 50 ms.
+const MAX_CONFINED: i64 = 5_000;
+
+/// Returns the zones whose loss would take every replica of some repositories, with their number,
+/// largest first. Also returns whether there may be more. Only useful with several zones.
+pub async fn confined_to_one_zone(db: &Database) -> Result<(Vec<(String, i64)>, bool)> {
+    // `uneven_from` is 2 for replicas in one zone, and for some that are in two.
+    let sql = r"/* report::availability::confined_to_one_zone */
+        SELECT (SELECT CASE WHEN count(DISTINCT COALESCE(c.zone, '')) = 1
+                            THEN COALESCE(min(c.zone), '(none)') END
+                  FROM countable_replicas c
+                 WHERE c.repository_id = s.id) AS zone,
+               count(*)
+          FROM (SELECT id
+                  FROM repositories
+                 WHERE restriction_id IN (SELECT restriction_id FROM restriction_zones)
+                   AND uneven_from = 2
+                 LIMIT $1) AS s
+         GROUP BY 1
+         ORDER BY 2 DESC, 1";
+    let rows: Vec<(Option<String>, i64)> = db.read(sql).bind(MAX_CONFINED).fetch_all().await?;
+    let is_cut = rows.iter().map(|(_, count)| count).sum::<i64>() == MAX_CONFINED;
+    let zones = rows.into_iter().filter_map(|(zone, count)| Some((zone?, count)));
+    Ok((zones.collect(), is_cut))
+}
+
 /// The effect of losing fileservers, before any repair.
 #[derive(Debug, Default)]
 pub struct Loss {

@@ -129,7 +129,8 @@ struct Details {
 async fn read_details(admin: &Admin, all: &[Fileserver]) -> Result<Details, AdminError> {
     let traffic = recent_traffic(&admin.db).await?;
     let fileservers = summaries(admin, all).await?;
-    let notes = [notes::of_process(admin), notes::vulnerable_git(all)].concat();
+    let zones = notes::indispensable_zones(&admin.db, all).await?;
+    let notes = [zones, notes::of_process(admin), notes::vulnerable_git(all)].concat();
     Ok(Details { traffic, fileservers, notes })
 }
 

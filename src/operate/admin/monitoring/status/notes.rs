@@ -54,6 +54,23 @@ fn describe_skew<'a>(running: impl IntoIterator<Item = (&'a str, &'a str)>) -> O
     (groups.len() > 1).then(|| format!("version skew: {}", groups.join("; ")))
 }
 
+/// Says how many repositories the loss of a zone would destroy, if the fleet has several.
+pub(super) async fn indispensable_zones(
+    db: &trued_db::Database,
+    all: &[Fileserver],
+) -> trued_db::Result<Vec<String>> {
+    if all.iter().all(|server| server.zone == all[0].zone) {
+        return Ok(Vec::new());
+    }
+    let (zones, is_cut) = trued_db::report::availability::confined_to_one_zone(db).await?;
+    let bound = if is_cut { "at least " } else { "" };
+    let describe = |(zone, count): (String, i64)| {
+        let repositories = trued_model::humanize::format_count(count, "repository");
+        format!("the loss of zone {zone} would destroy every replica of {bound}{repositories}")
+    };
+    Ok(zones.into_iter().map(describe).collect())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
