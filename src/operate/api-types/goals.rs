@@ -63,7 +63,7 @@ operations! {
     /// Covers one page of the repairs, newest first. The goal need not exist any more.
     UndoGoal(name: String) {
         id: "goals_undo",
-        summary: "Reverse what can be reversed of a goal's destructive repairs",
+        summary: "Reverse what can be reversed of a goal's repairs",
         method: Post,
         path: "/goals/{name}/undo",
         role: Admin,
@@ -72,7 +72,7 @@ operations! {
     }
 }
 
-/// Request to reverse the destructive repairs of a goal.
+/// Request to reverse the repairs of a goal.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct UndoGoalRequest {

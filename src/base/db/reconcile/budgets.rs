@@ -133,7 +133,9 @@ async fn lock_goal(tx: &mut Tx, goal: &str) -> Result<()> {
 async fn is_charged(tx: &mut Tx, finding: FindingId) -> Result<bool> {
     tx.query(
         r"/* budgets::is_charged */
-          SELECT EXISTS (SELECT 1 FROM destructive_actions WHERE finding_id = $1)",
+          SELECT EXISTS (SELECT 1
+                           FROM destructive_actions
+                          WHERE finding_id = $1 AND raised_to IS NULL)",
     )
     .bind(finding)
     .scalar()
@@ -152,7 +154,11 @@ async fn record(
           INSERT INTO destructive_actions (finding_id, goal, digest, revision, subject,
                                            repository_id, step, previous_factor, confirmed, at)
           SELECT $1, $2, $3, $4, $5, $6, $7, $8, $9, now
-            FROM clock",
+            FROM clock
+           WHERE TRUE
+              ON CONFLICT (finding_id) DO UPDATE
+             SET digest = $3, revision = $4, step = $7, previous_factor = $8, confirmed = $9,
+                 at = excluded.at, raised_to = NULL",
     )
     .bind(finding.id)
     .bind(&budget.goal)
@@ -166,6 +172,14 @@ async fn record(
     .execute()
     .await?;
     Ok(())
+}
+
+/// Deletes the record of a raised factor, so that no later undo lowers an operator's own choice.
+pub async fn forget_raise(db: &Database, finding: FindingId) -> Result<()> {
+    let sql = r"/* budgets::forget_raise */
+        DELETE FROM destructive_actions
+         WHERE finding_id = $1 AND raised_to IS NOT NULL";
+    db.write(sql).bind(finding).execute().await.map(drop)
 }
 
 pub(crate) const STORE_ALLOWANCE: &str = r"/* budgets::store_allowance */
@@ -204,7 +218,7 @@ pub async fn defer_if_exhausted(db: &Database, budget: &GoalBudget) -> Result<u6
                            AND f.state = 'ready'
                            AND NOT ($4 AND EXISTS (SELECT 1
                                                      FROM destructive_actions a
-                                                    WHERE a.finding_id = f.id))
+                                                    WHERE a.finding_id = f.id AND a.raised_to IS NULL))
                            AND CASE
                                  WHEN $5
                                  THEN CAST(f.evidence->>'desired_replicas' AS BIGINT)
@@ -260,7 +274,7 @@ pub async fn waiting(db: &Database, budget: &GoalBudget) -> Result<u64> {
                  AND f.repair IS NOT NULL
                  AND NOT ($2 AND EXISTS (SELECT 1
                                            FROM destructive_actions a
-                                          WHERE a.finding_id = f.id))
+                                          WHERE a.finding_id = f.id AND a.raised_to IS NULL))
                  AND CASE
                        WHEN $3
                        THEN CAST(f.evidence->>'desired_replicas' AS BIGINT)
@@ -324,7 +338,7 @@ pub(crate) async fn grant(tx: &mut Tx, goal: &str, subjects: u64) -> Result<()> 
     Ok(())
 }
 
-/// A charged finding, with the present state of its repository.
+/// A charged finding or a raised factor, with the present state of its repository.
 #[derive(Debug, Clone, PartialEq, Eq, sqlx_macros::FromRow)]
 pub struct DestructiveAction {
     pub finding_id: FindingId,
@@ -333,8 +347,10 @@ pub struct DestructiveAction {
     pub subject: String,
     pub repository_id: Option<RepositoryId>,
     pub step: String,
-    /// The replication factor before it was lowered.
+    /// The replication factor before it was changed.
     pub previous_factor: Option<i64>,
+    /// The new replication factor, if it was raised.
+    pub raised_to: Option<i64>,
     pub at: Timestamp,
     /// When the `remove-repository` step took effect, if it did.
     pub removed_by_step_at: Option<Timestamp>,
@@ -354,7 +370,7 @@ pub async fn actions(
     db.read(
         r"/* budgets::actions */
           SELECT a.finding_id, a.digest, a.subject, a.repository_id, a.step,
-                 a.previous_factor, a.at, a.removed_at AS removed_by_step_at,
+                 a.previous_factor, a.raised_to, a.at, a.removed_at AS removed_by_step_at,
                  COALESCE(p.removed_name, p.name) AS name,
                  CAST(p.replication_factor AS BIGINT) AS replication_factor, p.removed_at
             FROM destructive_actions a

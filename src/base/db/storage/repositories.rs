@@ -295,6 +295,31 @@ async fn check_plan_is_current(
     Ok(())
 }
 
+/// Records that an attempt has raised a replication factor, so that it can be undone.
+async fn record_raise(tx: &mut Tx, attempt: &Attempt, change: FactorChange) -> Result<()> {
+    let sql = r"/* repositories::record_raise */
+        INSERT INTO destructive_actions (finding_id, goal, digest, revision, subject, repository_id,
+                                         step, previous_factor, raised_to, confirmed, at)
+        SELECT $1, $2, COALESCE((SELECT digest FROM goal_states WHERE goal = $2), ''),
+               COALESCE((SELECT max(number) FROM revisions), 0), $3, $4, $5, $6, $7, TRUE, now
+          FROM clock
+         WHERE TRUE
+            ON CONFLICT (finding_id) DO UPDATE
+           SET raised_to = $7
+         WHERE destructive_actions.raised_to IS NOT NULL";
+    tx.query(sql)
+        .bind(attempt.finding_id)
+        .bind(&attempt.goal)
+        .bind(attempt.subject.to_string())
+        .bind(attempt.plan.repository_id)
+        .bind(attempt.plan.step.as_str())
+        .bind(i64::from(change.from))
+        .bind(i64::from(change.to))
+        .execute()
+        .await?;
+    Ok(())
+}
+
 async fn try_set_replication_factor(
     db: &dyn Transactional,
     id: RepositoryId,
@@ -305,6 +330,9 @@ async fn try_set_replication_factor(
     let before = lock_live(&mut tx, id).await?.ok_or_else(|| not_found(id))?;
     if let Some((attempt, change)) = planned {
         check_plan_is_current(&mut tx, &before, attempt, change).await?;
+        if change.to > change.from {
+            record_raise(&mut tx, attempt, change).await?;
+        }
     }
     if replication_factor < before.voter_count && push_is_open(&mut tx, id).await? {
         return Err(DatabaseError::Rejected(

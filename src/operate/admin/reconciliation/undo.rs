@@ -1,4 +1,4 @@
-//! Operation that reverses a goal's destructive repairs. A rollback restores files, not data.
+//! Operation that reverses a goal's lasting repairs. A rollback restores files, not data.
 
 use crate::change::Change;
 use crate::error::AdminError;
@@ -37,7 +37,12 @@ impl Reversal {
         let name = &self.name;
         match self.kind {
             ReversalKind::RestoreFactor { current, previous } => {
-                let verb = if dry_run { "would raise" } else { "raised" };
+                let verb = match (current < i64::from(previous), dry_run) {
+                    (true, true) => "would raise",
+                    (true, false) => "raised",
+                    (false, true) => "would lower",
+                    (false, false) => "lowered",
+                };
                 format!("{verb} the replication factor of {name} from {current} to {previous}")
             }
             ReversalKind::Undelete if dry_run => format!("would undelete {name}"),
@@ -85,8 +90,20 @@ fn assess(action: &DestructiveAction) -> Assessment {
     }
     let Some(repository) = action.repository_id else { return Assessment::Lost(PROGRAM_RAN) };
     let (Some(name), Some(current)) = (&action.name, action.replication_factor) else {
-        return Assessment::Lost("the repository was purged");
+        let is_raise = action.raised_to.is_some();
+        return if is_raise {
+            Assessment::Intact
+        } else {
+            Assessment::Lost("the repository was purged")
+        };
     };
+    let is_in_effect = match action.raised_to {
+        Some(_) => Some(current) > action.previous_factor && action.removed_at.is_none(),
+        None => Some(current) < action.previous_factor,
+    };
+    if is_in_effect && action.raised_to.is_some_and(|raised| raised != current) {
+        return Assessment::Lost("its replication factor has changed since");
+    }
 
     let previous = action.previous_factor.and_then(|factor| u32::try_from(factor).ok());
     let kind = match (previous, action.removed_at) {
@@ -96,7 +113,7 @@ fn assess(action: &DestructiveAction) -> Assessment {
         // A program does not report what it did, so only the time is known.
         (None, Some(at)) if at >= action.at => ReversalKind::Undelete,
         (None, _) => return Assessment::Lost(PROGRAM_RAN),
-        (Some(previous), _) if current >= i64::from(previous) => return Assessment::Intact,
+        (Some(_), _) if !is_in_effect => return Assessment::Intact,
         (Some(_), Some(_)) => return Assessment::Lost("the repository is removed"),
         (Some(previous), None) => ReversalKind::RestoreFactor { current, previous },
     };
@@ -131,11 +148,11 @@ fn describe_remaining(actions: Vec<DestructiveAction>) -> Option<String> {
     let (actions, has_more) = truncate_page(actions, PAGE_SIZE);
     let count = actions.iter().filter(|action| assess(action) != Assessment::Intact).count();
     let at_least = if has_more { "at least " } else { "" };
-    let repairs = format_count(count, "destructive repair");
+    let repairs = format_count(count, "repair");
     (has_more || count > 0).then(|| format!("this does not reverse {at_least}{repairs}"))
 }
 
-/// Restores the replication factors that a goal lowered and undeletes the repositories that it
+/// Restores the replication factors that a goal changed and undeletes the repositories that it
 /// removed, under any revision. A repeated request skips what is restored already.
 pub async fn undo(
     admin: &Admin,
@@ -150,16 +167,17 @@ pub async fn undo(
     if actions.is_empty() && before.is_none() {
         check_is_recorded(&definitions, &goal)?;
     }
-    let (mut actions, has_more) = truncate_page(actions, PAGE_SIZE);
+    let (actions, has_more) = truncate_page(actions, PAGE_SIZE);
     let next = actions.last().filter(|_| has_more).map(|action| action.finding_id.0);
-    actions.retain(|action| assess(action) != Assessment::Intact);
+    // One that looks intact may come into effect again once a later one is reversed.
     let (mut selected, earlier): (Vec<_>, Vec<_>) = actions.into_iter().rev().partition(|action| {
         since.is_none_or(|since| action.removed_by_step_at.unwrap_or(action.at) >= since)
     });
 
     let mut lines = Vec::from_iter(check_is_stopped(&definitions, &goal, &selected, dry_run)?);
+    let earlier = earlier.iter().filter(|action| assess(action) != Assessment::Intact).count();
     let mut response =
-        UndoGoalResponse { next, earlier: earlier.len() as u64, ..UndoGoalResponse::default() };
+        UndoGoalResponse { next, earlier: earlier as u64, ..UndoGoalResponse::default() };
     let change = Change::new(&admin.db, &operator.name, reason.as_deref(), dry_run);
     let mut undo = GoalUndo {
         admin,
@@ -175,6 +193,9 @@ pub async fn undo(
             Assessment::Lost(why) => why.to_owned(),
             Assessment::Reversible(reversal) => match undo.reverse(&reversal, dry_run).await {
                 Ok(()) => {
+                    if action.raised_to.is_some() && !dry_run {
+                        budgets::forget_raise(&admin.db, action.finding_id).await?;
+                    }
                     reversal.update(&mut selected);
                     lines.push(reversal.describe(dry_run));
                     response.reversed += 1;
@@ -203,9 +224,10 @@ fn check_is_recorded(definitions: &Definitions, goal: &str) -> Result<(), AdminE
         return Err(AdminError::refused(problem));
     }
     if !definitions.goals.contains_key(goal) {
-        let problem = format!("no goal {goal:?} is in force or has recorded a destructive repair");
-        return Err(AdminError::not_found(problem)
-            .hint("`trued policy revisions` shows the names of removed goals"));
+        let problem = format!("no goal {goal:?} is in force or has recorded a repair to undo");
+        return Err(AdminError::not_found(problem).hint(
+            "`trued policy revisions` shows the names of removed goals; moves are not undone",
+        ));
     }
     Ok(())
 }
@@ -223,12 +245,13 @@ fn check_is_stopped(
     });
     let verb = if repeats { "would" } else { "is in force and may" };
     let problem = format!("goal {goal} {verb} repeat its repairs");
-    let hint = format!("remove it, or run `trued policy set goals.{goal}.mode=observe`");
+    let hint = format!("run `trued goal remove {goal}`, or apply it with `-- mode: observe`");
     // An admin reads the dry run to decide whether to stop the goal.
     if repeats && !dry_run {
         return Err(AdminError::refused(problem).hint(hint));
     }
-    Ok((!actions.is_empty()).then(|| format!("warning: {problem}; {hint}")))
+    let has_effects = actions.iter().any(|action| assess(action) != Assessment::Intact);
+    Ok(has_effects.then(|| format!("warning: {problem}; {hint}")))
 }
 
 /// The reversals of one request.
@@ -245,7 +268,14 @@ impl GoalUndo<'_> {
     async fn reverse(&mut self, reversal: &Reversal, dry_run: bool) -> trued_db::Result<()> {
         let id = reversal.repository;
         let name = &reversal.name;
+        let minimum = self.admin.definitions.current().policy.replication.minimum;
         match reversal.kind {
+            ReversalKind::RestoreFactor { current, previous }
+                if previous < minimum && i64::from(previous) < current =>
+            {
+                let why = format!("the fleet's minimum replication factor is now {minimum}");
+                return Err(DatabaseError::Rejected(why));
+            }
             ReversalKind::RestoreFactor { .. } if dry_run => {}
             ReversalKind::RestoreFactor { current, previous } => {
                 let detail = json!({ "was": current, "is": previous, "undoes": self.goal });
@@ -289,6 +319,7 @@ mod tests {
             repository_id: Some(RepositoryId(1)),
             step: step.as_str().into(),
             previous_factor: None,
+            raised_to: None,
             at: Timestamp::from_secs(10),
             removed_by_step_at: None,
             name: Some("a".into()),
@@ -305,6 +336,21 @@ mod tests {
         };
         assert!(matches!(lowered_from(3), Assessment::Reversible(_)));
         assert_eq!(lowered_from(2), Assessment::Intact);
+    }
+
+    #[test]
+    fn lowers_a_raised_factor_only_while_nobody_has_changed_it() {
+        let raised = |replication_factor| {
+            assess(&DestructiveAction {
+                previous_factor: Some(3),
+                raised_to: Some(4),
+                replication_factor: Some(replication_factor),
+                ..action(Step::SetReplication)
+            })
+        };
+        assert!(matches!(raised(4), Assessment::Reversible(_)));
+        assert_eq!(raised(3), Assessment::Intact);
+        assert!(matches!(raised(5), Assessment::Lost(_)));
     }
 
     #[test]
@@ -338,8 +384,8 @@ mod tests {
     fn capped_note_gives_lower_bounds() {
         let note = |count| describe_remaining(vec![action(Step::Remove); count]);
         assert_eq!(note(0), None);
-        assert_eq!(note(500).unwrap(), "this does not reverse 500 destructive repairs");
-        assert_eq!(note(501).unwrap(), "this does not reverse at least 500 destructive repairs");
+        assert_eq!(note(500).unwrap(), "this does not reverse 500 repairs");
+        assert_eq!(note(501).unwrap(), "this does not reverse at least 500 repairs");
     }
 
     #[test]

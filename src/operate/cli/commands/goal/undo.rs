@@ -1,4 +1,4 @@
-//! `trued goal undo`: reverses a goal's destructive repairs, one page per request.
+//! `trued goal undo`: reverses a goal's lasting repairs, one page per request.
 
 use crate::args::{ChangeArgs, GlobalArgs, parse_past_time};
 use crate::client::ApiClient;
@@ -40,7 +40,7 @@ pub(super) async fn run(global: &GlobalArgs, args: UndoArgs) -> anyhow::Result<E
     }
 
     let verb = if dry_run { "would reverse" } else { "reversed" };
-    let repairs = format_count(total.reversed + total.unreversed, "destructive repair");
+    let repairs = format_count(total.reversed + total.unreversed, "repair");
     lines.push(format!("{verb} {} of {repairs} of goal {}", total.reversed, args.goal));
     if total.earlier > 0 {
         lines.push(format!("--since leaves out {}", format_count(total.earlier, "earlier repair")));
