@@ -121,6 +121,13 @@ fn check_editor(browser: &Browser, up: &LocalFleet) -> Vec<String> {
         texts(browser, "main").concat()
     };
 
+    submit(
+        "SELECT id AS repository_id, 41 + 1 AS answer FROM repositories\n",
+        "Plan for markup.sql",
+    );
+    assert!(texts(browser, "[aria-labelledby=rows-1] thead th").concat().contains("answer"));
+    assert!(texts(browser, "[aria-labelledby=rows-1] tbody td").contains(&"42".to_owned()));
+
     let planned = submit(&format!("{HOSTILE_GOAL}AND repository_id > 0\n"), "Plan for markup.sql");
     assert!(texts(browser, ".notice.bad").is_empty(), "{planned}");
     assert!(planned.contains("changes markup"), "{planned}");
@@ -208,6 +215,11 @@ fn assert_checks_detect_problems(browser: &Browser, base: &str) {
 /// Searches from the layout, then sorts a table across a live refresh.
 fn assert_search_and_sorting_work(browser: &Browser, base: &str) {
     browser.open(&format!("{base}/policy"));
+    let shown = texts(browser, "main").concat();
+    assert!(
+        shown.contains("have their default") && !shown.contains("replication.minimum"),
+        "{shown}"
+    );
     browser.run(
         "const box = document.querySelector('[name=q]'); box.value = 'fir'; box.form.submit();",
     );

@@ -10,6 +10,8 @@ use axum::extract::{Query, State};
 use axum::http::header;
 use axum::response::{IntoResponse as _, Response};
 use serde::Deserialize;
+use serde_json::{Map, Value};
+use std::collections::BTreeSet;
 use std::path::Path;
 use trued_admin::Admin;
 use trued_admin::reconciliation::{goal_tools, goals, plans};
@@ -20,7 +22,7 @@ use trued_model::finding::Violation;
 use trued_model::goal::SubjectKind;
 use trued_model::operator::OperatorRole;
 use trued_model::query::PublishedView;
-use trued_model::revision::DefinitionFiles;
+use trued_model::revision::{DefinitionFiles, GoalPreview};
 
 const NEW_GOAL_NAME: &str = "my-goal";
 
@@ -88,6 +90,27 @@ impl EditorPage {
     fn subject_name(&self, row: &Violation) -> String {
         let subject = row.subject.to_string();
         self.plan.as_ref().and_then(|plan| plan.names.get(&subject)).cloned().unwrap_or(subject)
+    }
+}
+
+/// Returns the row's columns other than its subject, priority and reason.
+fn own_columns(row: &Violation) -> Map<String, Value> {
+    let mut columns = row.evidence.clone();
+    if let Ok(Value::Object(hints)) = serde_json::to_value(&row.hints) {
+        columns.extend(hints);
+    }
+    columns
+}
+
+fn columns(goal: &GoalPreview) -> BTreeSet<String> {
+    goal.sample.iter().flat_map(own_columns).map(|(name, _)| name).collect()
+}
+
+fn cell(row: &Violation, column: &str) -> String {
+    match own_columns(row).remove(column) {
+        Some(Value::String(text)) => text,
+        Some(Value::Null) | None => "NULL".to_owned(),
+        Some(other) => other.to_string(),
     }
 }
 

@@ -11,12 +11,19 @@ use serde::Deserialize;
 use trued_admin::reconciliation::{policy, revisions};
 use trued_admin::{Admin, AdminError};
 use trued_api_types::{ApplyRequest, ChangeResponse, ChangeSource, PolicyValues};
+use trued_model::revision::PolicyValue;
 
 #[derive(Template)]
 #[template(path = "policy.html")]
 struct PolicyPage {
     layout: PageLayout,
     policy: PolicyValues,
+}
+
+impl PolicyPage {
+    fn values(&self, is_default: bool) -> Vec<(&String, &PolicyValue)> {
+        self.policy.values.iter().filter(|(_, entry)| entry.is_default() == is_default).collect()
+    }
 }
 
 /// `GET /policy`
