@@ -279,5 +279,5 @@ fn tune(fleet: &ChaosFleet, model: &Model, tuning: Tuning, is_on: bool) {
     let values =
         tuning.iter().map(|&(key, value)| (key.to_owned(), is_on.then(|| value.to_owned())));
     let values = values.collect();
-    fleet.policy().store(|current| trued_revisions::set_values(current, &values).expect("set"));
+    fleet.policy().store(|current| trued_revisions::testing::with_values(current, &values));
 }

@@ -2,7 +2,7 @@
 
 use super::clients::Client;
 use super::model::Repository;
-use super::operations::{Action, creation, lfs, reads, writes};
+use super::operations::{Action, creation, lfs, policy, reads, writes};
 use super::promises::Promise;
 use super::transport::Role;
 use std::sync::Arc;
@@ -129,8 +129,8 @@ impl Tenant {
 }
 
 fn set_limit(client: &mut Client, limit: &str, owners_over_it: &str) -> Option<()> {
-    let value = format!("goals.owners-fit.param.limit={limit}");
-    let set = ["policy", "set", &value, "--yes", "--confirm", owners_over_it, "--reason", "a test"];
+    let file = policy::save(client, PATH, &GOAL.replace("1MiB", limit));
+    let set = ["apply", &file, "--yes", "--confirm", owners_over_it, "--reason", "a test"];
     client.insist(|client| {
         let _revisions = client.model.revisions.lock().unwrap();
         client.command(Role::Admin, None, &set).served().map(drop)

@@ -132,6 +132,7 @@ const COMMANDS: &[(&str, &str, i32)] = &[
     ("apply", "--builtin", 2),
     ("policy rollback", "1 --dry-run", 0),
     ("goal undo", "always --dry-run", 0),
+    ("goal remove", "always --dry-run", 0),
     ("goal show --explain", "always", 0),
     ("goal evaluate", "always", 3),
     ("goal evaluate --dry-run", "always", 3),

@@ -162,8 +162,7 @@ fn low_severity_goal_can_be_run_paused_and_overridden(up: &LocalFleet) {
     let shown = up.json(&["goal", "show", "probe"]);
     assert_eq!(shown["paused"]["reason"], "night");
     assert!(up.run(&["exception", "end", "probe"]).status.success());
-    let set = up.run(&["policy", "set", "goals.probe.schedule=*/2 * * * * *", "--reason", "soon"]);
-    assert!(set.status.success(), "{}", String::from_utf8_lossy(&set.stderr));
+    up.policy().schedule(&["probe"], 2);
     let shown = up.json(&["goal", "show", "probe"]);
     assert_eq!(shown["schedule"], "*/2 * * * * *", "{shown}");
     let evaluated = up.run(&["goal", "evaluate", "probe"]);

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use trued_db::Database;
 use trued_model::revision::DefinitionFiles;
-use trued_revisions::{Definitions, set_values, testing};
+use trued_revisions::{Definitions, testing};
 
 /// Changes the policy of a fleet without a plan. Each method stores one revision, in which no goal
 /// waits for a confirmation, and panics if the database is down or another revision came first.
@@ -54,7 +54,7 @@ impl PolicyEditor {
     }
 
     fn store_values(&self, values: &BTreeMap<String, Option<String>>) {
-        self.store(|current| set_values(current, values).expect("invalid value"));
+        self.store(|current| testing::with_values(current, values));
     }
 
     /// Replaces all of the operator's files with those that `edit` returns.

@@ -15,6 +15,7 @@ use tokio_util::sync::CancellationToken;
 use trued_db::Database;
 use trued_goals::session::GoalEvaluator;
 use trued_model::checksum::ChecksumKey;
+use trued_model::revision::DefinitionFiles;
 use trued_model::simulation::{Scenario, SimulationError, SimulationReport};
 use trued_notify::{ReconcileTrigger, SendBuffer, TransportStatus};
 use trued_object_store::lfs::LfsStore;
@@ -43,6 +44,9 @@ pub trait FileWatcher: Send + Sync {
     fn sync(&self) -> BoxFuture<'_, ()>;
 
     fn unapplied(&self) -> Option<UnappliedEdit>;
+
+    /// Returns the files in the directory, or none if it cannot be read.
+    fn saved(&self) -> BoxFuture<'_, DefinitionFiles>;
 }
 
 /// Saved files that `trued up` has not applied.

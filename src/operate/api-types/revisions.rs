@@ -86,6 +86,8 @@ pub enum ChangeSource {
     Files(BTreeMap<String, String>),
     /// Files to add or replace. The operator's other files stay.
     Edit(BTreeMap<String, String>),
+    /// The name of a goal whose files are removed. A built-in goal of that name returns.
+    Remove(String),
     /// The operator's files of an earlier revision, with the current built-in files.
     Revision(i64),
     /// Values to change, by dotted key such as `replication.default`. Null unsets a value.

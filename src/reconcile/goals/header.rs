@@ -124,46 +124,12 @@ pub fn param<'a>(text: &'a str, name: &str) -> Option<&'a str> {
 
 /// Returns the value of a header key, or of `param.NAME`, as written in the file.
 pub fn value<'a>(text: &'a str, key: &str) -> Option<&'a str> {
-    value_range(&read(text).ok()?, key).map(|range| &text[range])
-}
-
-/// Returns the file with another value for a header key or `param.NAME`. `None` removes its line.
-/// The value must be a single line.
-pub fn with_value(text: &str, key: &str, value: Option<&str>) -> Result<String, Diagnostic> {
-    let header = read(text)?;
-    let mut edited = text.to_owned();
-    match (value_range(&header, key), value) {
-        (Some(range), Some(value)) => edited.replace_range(range, value),
-        (Some(range), None) => {
-            let start = text[..range.start].rfind('\n').map_or(0, |at| at + 1);
-            let end = text[range.end..].find('\n').map_or(text.len(), |at| range.end + at + 1);
-            edited.replace_range(start..end, "");
+    read(text).ok()?.lines.iter().find_map(|line| {
+        if line.key != "param" {
+            return (line.key == key).then_some(line.value);
         }
-        (None, Some(value)) if is_known_key(key) && header.lines.is_empty() => {
-            let first_line = text[header.end..].lines().next().unwrap_or_default();
-            let is_comment = first_line.starts_with("--") && first_line.trim() != "--";
-            let separator = if is_comment { "--\n" } else { "" };
-            edited.insert_str(header.end, &format!("-- {key}: {value}\n{separator}"));
-        }
-        // Only the query can introduce a parameter.
-        (None, Some(value)) if is_known_key(key) => {
-            edited.insert_str(header.end, &format!("\n-- {key}: {value}"));
-        }
-        (None, _) => {}
-    }
-    Ok(edited)
-}
-
-fn value_range(header: &Header<'_>, key: &str) -> Option<Range<usize>> {
-    header.lines.iter().find_map(|line| {
-        let value = if line.key == "param" {
-            let (name, value) = line.value.split_once('=')?;
-            (key.strip_prefix("param.")? == name.trim()).then_some(value.trim_start())?
-        } else {
-            (line.key == key).then_some(line.value)?
-        };
-        let end = line.value_offset + line.value.len();
-        Some(end - value.len()..end)
+        let (name, value) = line.value.split_once('=')?;
+        (key.strip_prefix("param.")? == name.trim()).then_some(value.trim_start())
     })
 }
 

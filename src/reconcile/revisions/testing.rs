@@ -2,6 +2,8 @@
 
 #![allow(clippy::expect_used, reason = "test support")]
 
+use std::collections::BTreeMap;
+
 use trued_db::Database;
 use trued_db::reconcile::revisions;
 use trued_model::revision::{DefinitionFiles, RevisionFiles};
@@ -30,9 +32,42 @@ pub async fn set(db: &Database, values: &[(&str, &str)]) -> ActiveDefinitions {
     let values = values.iter().map(|(key, value)| ((*key).to_owned(), Some((*value).to_owned())));
     let files = |current: &Definitions| RevisionFiles {
         builtin: current.files.builtin.clone(),
-        operator: crate::set_values(current, &values.clone().collect()).expect("invalid value"),
+        operator: with_values(current, &values.clone().collect()),
     };
     store(db, files).await
+}
+
+/// Returns the operator's files with these values. Edits a goal's own file as its author would.
+pub fn with_values(
+    current: &Definitions,
+    values: &BTreeMap<String, Option<String>>,
+) -> DefinitionFiles {
+    let mut edited = current.clone();
+    for (key, value) in values {
+        let goal = key.strip_prefix("goals.").and_then(|rest| rest.split_once('.'));
+        let files = &mut edited.files.operator;
+        let own =
+            goal.and_then(|(goal, key)| Some((files.get_mut(&format!("goals/{goal}.sql"))?, key)));
+        if let Some((text, key)) = own {
+            *text = with_header(text, key, value.as_deref());
+        } else {
+            let values = [(key.clone(), value.clone())].into();
+            edited.files.operator = crate::set_values(&edited, &values).expect("invalid value");
+        }
+    }
+    edited.files.operator
+}
+
+/// Returns a goal's text with another value for a header key or `param.NAME`, or without the key.
+pub fn with_header(text: &str, key: &str, value: Option<&str>) -> String {
+    let start = key
+        .strip_prefix("param.")
+        .map_or_else(|| format!("{key}:"), |name| format!("param: {name} ="));
+    let bare = |text: &str| text.replace(' ', "");
+    let old = bare(&format!("-- {start}"));
+    let kept: String =
+        text.split_inclusive('\n').filter(|line| !bare(line).starts_with(&old)).collect();
+    value.map(|value| format!("-- {start} {value}\n")).unwrap_or_default() + &kept
 }
 
 /// Like [`install`], for a test that chooses the built-in files too.

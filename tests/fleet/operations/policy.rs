@@ -21,7 +21,7 @@ SELECT repository_id, fileserver_id, fileserver
 ";
 
 /// Writes a file of this user, and returns its full path.
-fn save(client: &Client, path: &str, text: &str) -> String {
+pub fn save(client: &Client, path: &str, text: &str) -> String {
     write_file(&client.store, path, text);
     client.store.join(path).display().to_string()
 }
@@ -52,7 +52,7 @@ pub fn apply(client: &mut Client, _: &Repository) -> Option<()> {
 pub fn set_and_roll_back(client: &mut Client, _: &Repository) -> Option<()> {
     let mut revisions = client.model.revisions.lock().unwrap();
     let limit = (100_000 + client.rng.below(900_000)).to_string();
-    let value = format!("limits.repack.starts_per_minute={limit}");
+    let value = format!("goals.agents-current.breaker={limit}");
     let set = revise(client, &["policy", "set", &value])?;
     revisions.insert(set, limit);
 

@@ -3,7 +3,7 @@
 
 use crate::error::{AdminError, check_role};
 use crate::fleet::drains;
-use crate::loaded_goals::sync_files;
+use crate::loaded_goals::{find_goal, is_file_of, sync_files};
 use crate::lookup::find_revision;
 use crate::names;
 use crate::state::Admin;
@@ -137,6 +137,7 @@ async fn operator_files(
             files.extend(edited);
             Ok(files)
         }
+        Some(ChangeSource::Remove(goal)) => without_goal(current, &goal),
         Some(ChangeSource::Set(values)) => trued_revisions::set_values(current, &values)
             .map_err(|error| AdminError::bad_request(error.to_string())),
         Some(ChangeSource::Revision(number)) => {
@@ -144,4 +145,15 @@ async fn operator_files(
             Ok(revisions::files(&admin.db, number).await?.operator)
         }
     }
+}
+
+fn without_goal(current: &Definitions, goal: &str) -> Result<DefinitionFiles, AdminError> {
+    let mut files = current.files.operator.clone();
+    files.retain(|path, _| !is_file_of(path, goal));
+    if files.len() < current.files.operator.len() {
+        return Ok(files);
+    }
+    find_goal(current, goal)?;
+    Err(AdminError::refused(format!("goal {goal} is built in, so it cannot be removed"))
+        .hint(format!("`trued policy set goals.{goal}.mode=observe` stops its repairs")))
 }

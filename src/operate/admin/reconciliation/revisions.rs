@@ -17,7 +17,7 @@ use trued_db::reconcile::recovery_hold;
 use trued_db::reconcile::revisions;
 use trued_model::humanize::format_list_with;
 use trued_model::operator::{Operator, OperatorRole};
-use trued_model::revision::{ChangeReview, RevisionFiles};
+use trued_model::revision::{ChangeReview, FileChange, RevisionFiles};
 use trued_revisions::{ApplyError, Author, check_confirmation};
 
 /// Maximum number of errors or reasons in a message; the rest are counted.
@@ -49,6 +49,9 @@ pub async fn apply(
     let mut proposal = plans::review(admin, current, Some(request.source.clone())).await?;
     if !proposal.review.errors.is_empty() {
         return Err(invalid(&proposal.review.errors));
+    }
+    if matches!(request.source, ChangeSource::Edit(_) | ChangeSource::Remove(_)) {
+        check_one_writer(admin, &proposal.review).await?;
     }
     let simulation = if request.emergency {
         None
@@ -92,6 +95,19 @@ pub async fn apply(
     Ok(ApplyResponse { message, changed: true, revision: revision.number, plan })
 }
 
+/// Refuses to make a file differ from its copy in the directory that `trued up` watches.
+async fn check_one_writer(admin: &Admin, review: &ChangeReview) -> Result<(), AdminError> {
+    let Some(watcher) = &admin.file_watcher else { return Ok(()) };
+    let saved = watcher.saved().await;
+    for FileChange { path, after, .. } in &review.changes {
+        if saved.get(path).is_some_and(|text| Some(text) != after.as_ref()) {
+            let problem = format!("{path} comes from the data directory of `trued up`");
+            return Err(AdminError::refused(problem).hint("edit or delete the file there"));
+        }
+    }
+    Ok(())
+}
+
 /// A refusal names everything that the change needs, so that the next request can succeed.
 fn check_requirements(
     review: &ChangeReview,
@@ -132,7 +148,10 @@ fn check_after_rebuild(operator: &Operator, source: &ChangeSource) -> Result<(),
     }
     match source {
         ChangeSource::Files(_) => Ok(()),
-        ChangeSource::Edit(_) | ChangeSource::Revision(_) | ChangeSource::Set(_) => {
+        ChangeSource::Edit(_)
+        | ChangeSource::Remove(_)
+        | ChangeSource::Revision(_)
+        | ChangeSource::Set(_) => {
             Err(AdminError::refused("the goals of this fleet are not confirmed yet").hint(HINT))
         }
     }

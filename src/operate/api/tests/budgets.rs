@@ -117,7 +117,9 @@ async fn review_warns_of_lowerings_that_no_confirmation_covers() {
 async fn override_that_leaves_a_goal_unconfirmed_warns() {
     let mut fixture = fixture().await;
     fixture.install(&[("two-suffice", LOWERING_GOAL)]).await;
-    let (_, response) = fixture.set_values(json!({ "goals.two-suffice.breaker": "none" })).await;
+    let text = trued_revisions::testing::with_header(LOWERING_GOAL, "breaker", Some("none"));
+    let edit = json!({ "edit": { "goals/two-suffice.sql": text } });
+    let (_, response) = fixture.change_policy(edit, None).await;
     let message = response["plan"]["review"]["warnings"].to_string();
     assert!(message.contains("so it is not confirmed"), "{message}");
 }

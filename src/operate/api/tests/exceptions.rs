@@ -356,6 +356,10 @@ impl FileWatcher for Busy {
         panic!("waited for the watcher")
     }
 
+    fn saved(&self) -> BoxFuture<'_, trued_model::revision::DefinitionFiles> {
+        panic!("waited for the watcher")
+    }
+
     fn unapplied(&self) -> Option<UnappliedEdit> {
         None
     }

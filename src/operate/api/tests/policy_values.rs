@@ -20,23 +20,20 @@ SELECT id AS repository_id FROM repositories WHERE replication_factor < :least
 async fn value_of_an_own_goal_is_set_in_its_file_and_applies_immediately() {
     for mut fixture in fixtures().await {
         seed_fleet(&mut fixture).await;
-        fixture
-            .install(&[(
-                "copies-are-many",
-                &PARAMETERIZED_GOAL.replace("enough copies", ":least copies"),
-            )])
-            .await;
+        let goal = PARAMETERIZED_GOAL.replace("enough copies", ":least copies");
+        fixture.install(&[("copies-are-many", &goal)]).await;
         let key = "goals.copies-are-many.param.least";
         for (least, total) in [("9", 4), ("3", 1)] {
-            let (status, response) = fixture.set_values(json!({ key: least })).await;
+            let edit = json!({ "edit": { "goals/copies-are-many.sql": goal.replace('3', least) } });
+            let (status, response) = fixture.change_policy(edit, None).await;
             assert_eq!(status, StatusCode::OK, "{response}");
             assert_eq!(get(&fixture, "goals/copies-are-many/run").await["total"], total);
             let summary = format!("Every repository asks for {least} copies.");
             assert_eq!(get(&fixture, "goals/copies-are-many").await["summary"], summary);
-            let shown = json!({ "value": least, "source": "goals/copies-are-many.sql" });
+            let shown =
+                json!({ "value": least, "source": "goals/copies-are-many.sql", "default": null });
             assert_eq!(get(&fixture, "policy").await["values"][key], shown);
         }
-        assert_eq!(fixture.set_values(json!({ key: "many" })).await.0, StatusCode::BAD_REQUEST);
         fixture.scratch.close().await;
     }
 }
@@ -56,7 +53,7 @@ async fn value_that_was_set_never_beats_an_applied_file() {
 
         let path = "goals/removals-finish.sql";
         let builtin = &trued_revisions::builtin_files()[path];
-        let own = trued_goals::header::with_value(builtin, "param.retention", Some("90d")).unwrap();
+        let own = trued_revisions::testing::with_header(builtin, "param.retention", Some("90d"));
         for text in [builtin, &own] {
             let edit = json!({ "edit": { path: text } });
             let (status, response) = fixture.change_policy(edit, Some(0)).await;
@@ -88,15 +85,24 @@ async fn entry_that_this_version_cannot_read_is_reported_until_it_is_unset() {
 }
 
 #[tokio::test]
-async fn rollback_restores_a_removed_goal_with_the_mode_that_was_set() {
+async fn own_goal_changes_only_with_its_file_and_can_be_removed() {
     for mut fixture in fixtures().await {
         fixture.install(&[("copies-are-many", RUNNING_GOAL)]).await;
         let key = "goals.copies-are-many.mode";
-        let (_, stopped) = fixture.set_values(json!({ key: "observe" })).await;
-        fixture.change_policy(json!({ "files": {} }), None).await;
-        assert_eq!(fixture.set_values(json!({ key: "observe" })).await.0, StatusCode::BAD_REQUEST);
-        fixture.change_policy(json!({ "revision": stopped["revision"] }), None).await;
-        assert_eq!(get(&fixture, "policy").await["values"][key]["value"], "observe");
+        let (status, refusal) = fixture.set_values(json!({ key: "observe" })).await;
+        assert_eq!(status, StatusCode::BAD_REQUEST);
+        assert!(refusal.to_string().contains("goals/copies-are-many.sql"), "{refusal}");
+
+        let remove =
+            async |goal: &str| fixture.change_policy(json!({ "remove": goal }), None).await;
+        let (_, removed) = remove("copies-are-many").await;
+        assert!(removed["message"].as_str().unwrap().contains("removes copies-are-many"));
+        assert_eq!(remove("copies-are-many").await.0, StatusCode::NOT_FOUND);
+        assert!(remove("racks-differ").await.1.to_string().contains("mode=observe"));
+
+        let before = removed["revision"].as_i64().unwrap() - 1;
+        fixture.change_policy(json!({ "revision": before }), None).await;
+        assert_eq!(get(&fixture, "policy").await["values"][key]["value"], "repair");
         fixture.scratch.close().await;
     }
 }

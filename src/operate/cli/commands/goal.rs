@@ -10,11 +10,13 @@ mod new;
 mod show;
 mod undo;
 
+use super::apply::{ApplyArgs, plan_and_apply};
 use crate::args::{ChangeArgs, GlobalArgs};
 use crate::failure::Exit;
 use crate::help::examples;
 use clap::{Args, Subcommand};
 use new::NewGoalArgs;
+use trued_api_types::ChangeSource;
 
 #[derive(Debug, Args)]
 pub struct GoalCommand {
@@ -55,6 +57,17 @@ pub enum GoalSubcommand {
         #[command(flatten)]
         template: NewGoalArgs,
     },
+    /// Remove one of your goals in a new revision. A built-in goal of that name returns.
+    ///
+    /// Applying a directory that still has the file brings the goal back. What its repairs have
+    /// done stays: see `trued goal undo`.
+    #[command(after_help = examples(&["trued goal remove archive-on-hdd --yes"]))]
+    Remove {
+        /// The goal.
+        name: String,
+        #[command(flatten)]
+        args: ApplyArgs,
+    },
     /// Let a goal proceed although a safeguard holds it.
     ///
     /// Releases its circuit breakers until their cause is resolved. For a goal without data
@@ -84,7 +97,7 @@ pub enum GoalSubcommand {
         "trued goal evaluate --dry-run replicas-match --limit 10",
     ]))]
     Evaluate(evaluate::EvaluateArgs),
-    /// Restore the replication factors that a goal lowered and the repositories that it removed.
+    /// Restore the replication factors that a goal changed and the repositories that it removed.
     ///
     /// Covers all revisions. Stop or remove the goal first. Exits with 1 if a repair cannot be
     /// reversed, and names it. If the command is interrupted, run it again.
@@ -98,6 +111,10 @@ pub async fn run(global: &GlobalArgs, args: GoalCommand) -> anyhow::Result<Exit>
         GoalSubcommand::Show(args) => show::run(global, &args).await,
         GoalSubcommand::Check(args) => check::run(global, args).await,
         GoalSubcommand::New { name, template } => new::run(global, &name, &template).await,
+        GoalSubcommand::Remove { name, args } => {
+            let reason = format!("remove {name}");
+            plan_and_apply(global, ChangeSource::Remove(name), reason, args).await
+        }
         GoalSubcommand::Approve { name, breaker, confirm, change } => {
             approve::run(global, name, breaker, confirm, change).await
         }

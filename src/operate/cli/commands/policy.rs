@@ -28,8 +28,8 @@ pub enum PolicySubcommand {
     },
     /// Set or unset values in a new revision, without asking.
     ///
-    /// Each value goes into policy.toml, or into your own file of that goal or repair. Applying a
-    /// directory without it reverts it. For a temporary change, see `trued exception`.
+    /// The values go into policy.toml, and applying a directory without them reverts them. For your
+    /// own goal or repair, edit its file. For a temporary change, see `trued exception`.
     #[command(after_help = examples(&[
         "trued policy set goals.backups-verified.param.age=7d --reason 'weekly trial restores'",
         "trued policy set replication.default=4 --unset limits.resync.in_flight",

@@ -273,6 +273,10 @@ impl FileWatcher for DirectoryWatcher {
     fn unapplied(&self) -> Option<UnappliedEdit> {
         self.unapplied.lock().clone()
     }
+
+    fn saved(&self) -> BoxFuture<'_, DefinitionFiles> {
+        read(&self.data).map(|saved| saved.ok().and_then(Result::ok).unwrap_or_default()).boxed()
+    }
 }
 
 /// Whether a second read agrees with `saved`.

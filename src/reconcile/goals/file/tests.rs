@@ -319,18 +319,6 @@ const PREAMBLES: [&str; 7] = [
 ];
 
 #[test]
-fn file_without_a_header_can_gain_and_lose_a_value() {
-    for preamble in PREAMBLES {
-        let text = format!("{preamble}SELECT 1;");
-        let original = parse(&text).unwrap();
-        let set = header::with_value(&text, "mode", Some("observe")).unwrap();
-        assert_eq!(parse(&set).unwrap().mode, GoalMode::Observe, "{set}");
-        let unset = parse(&header::with_value(&set, "mode", None).unwrap()).unwrap();
-        assert_eq!((unset.mode, unset.sql), (original.mode, original.sql));
-    }
-}
-
-#[test]
 fn mistyped_key_is_never_read_as_prose() {
     for line in ["repiar: scrub", "Repair: scrub", "repair scrub", "kind=placement", "fix: scrub"] {
         assert!(parse(&format!("-- {line}\nSELECT 1;")).is_err(), "{line}");

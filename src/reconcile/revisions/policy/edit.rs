@@ -1,17 +1,14 @@
-//! Turns `trued policy set` into an edit of each value's one home, which keeps its comments.
+//! Turns `trued policy set` into an edit of `policy.toml`, which keeps its comments.
 
 use std::collections::BTreeMap;
 
 use toml_edit::{DocumentMut, Item, Table, TableLike, Value};
-use trued_goals::header;
-use trued_goals::overrides::OVERRIDABLE_KEYS;
 use trued_model::revision::{DefinitionFiles, POLICY_FILE};
 
-use super::{ROUTING_RULES, entries, owner_of, text_of};
+use super::{ROUTING_RULES, text_of};
 use crate::Definitions;
-use crate::files::DefinitionName;
 
-/// Each value rewrites a file, so this bounds the work of one request.
+/// Each value rewrites the file, so this bounds the work of one request.
 const MAX_VALUES: usize = 100;
 
 /// Why values cannot be set.
@@ -40,41 +37,27 @@ pub fn set_values(
 }
 
 fn set_value(edited: &mut Definitions, key: &str, value: Option<&str>) -> Result<(), String> {
-    if let Some(value) = value {
-        if value.trim().is_empty() && key != ROUTING_RULES {
+    let old = edited.files.operator.get(POLICY_FILE).cloned().unwrap_or_default();
+    let new = edit_toml(&old, key, value)?;
+    // A rewrite of the stored copy would leave it different from the operator's own.
+    if let Some(path) = edited.own_files(key).first().filter(|_| value.is_some() || new == old) {
+        return Err(format!("it belongs to your file {path}; edit that file and apply it"));
+    }
+    match value {
+        Some(value) if value.trim().is_empty() && key != ROUTING_RULES => {
             return Err(format!("the value is empty; to remove it, use --unset {key}"));
         }
-        edited.apply_value(key, value)?;
-    }
-
-    let mut homes: Vec<_> = edited.own_files(key).into_iter().cloned().collect();
-    let files = &mut edited.files.operator;
-    let is_in_policy = entries(files).is_ok_and(|all| all.iter().any(|entry| entry.key == key));
-    let owner = owner_of(key).filter(|_| !homes.is_empty() && !is_in_policy);
-    if owner.is_none() {
-        homes = vec![POLICY_FILE.to_owned()];
-    }
-
-    let mut is_changed = false;
-    for path in homes {
-        let old = files.remove(&path).unwrap_or_default();
-        let new = match owner {
-            Some((DefinitionName::Goal(_), field)) => {
-                if value.is_none() && !OVERRIDABLE_KEYS.contains(&field) {
-                    return Err(format!("it has no default; set another value, or edit {path}"));
-                }
-                header::with_value(&old, field, value).map_err(|error| error.message)?
-            }
-            Some((_, field)) => edit_toml(&old, &format!("throttle.{field}"), value)?,
-            None => edit_toml(&old, key, value)?,
-        };
-        is_changed |= new != old;
-        if !new.trim().is_empty() {
-            files.insert(path, new);
+        Some(value) => edited.apply_value(key, value)?,
+        None if new == old => {
+            return Err("it is not set; `trued policy show` lists each value's source".to_owned());
         }
+        None => {}
     }
-    if value.is_none() && !is_changed {
-        return Err("it is not set; `trued policy show` lists each value's source".to_owned());
+
+    let files = &mut edited.files.operator;
+    files.remove(POLICY_FILE);
+    if !new.trim().is_empty() {
+        files.insert(POLICY_FILE.to_owned(), new);
     }
     Ok(())
 }
@@ -107,9 +90,7 @@ fn edit_value(table: &mut dyn TableLike, name: &str, value: Option<&str>) -> boo
         return false;
     }
     let Some(text) = value else { return table.remove(name).is_some() };
-    // A repair file requires sizes to be strings.
-    let number = text.trim().parse::<i64>().ok().filter(|_| !name.starts_with("bytes_"));
-    let mut new = number.map_or_else(|| Value::from(text), Value::from);
+    let mut new = text.trim().parse::<i64>().map_or_else(|_| Value::from(text), Value::from);
     if let Some(old) = table.get_mut(name).and_then(Item::as_value_mut) {
         new.decor_mut().clone_from(old.decor());
         *old = new;

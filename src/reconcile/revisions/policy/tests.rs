@@ -36,7 +36,7 @@ fn set(old: &Definitions, key: &str, value: Option<&str>) -> Result<Definitions,
 
 fn removals_with(retention: &str) -> String {
     let text = &builtin_files()[REMOVALS];
-    trued_goals::header::with_value(text, "param.retention", Some(retention)).unwrap()
+    crate::testing::with_header(text, "param.retention", Some(retention))
 }
 
 #[test]
@@ -116,13 +116,14 @@ fn set_keeps_comments_and_unset_restores_the_files() {
     let before = parse(&[(POLICY_FILE, policy), ("goals/mine.sql", MINE)]);
     let raised = set(&before, DEFAULT_FACTOR, Some("5")).unwrap();
     assert_eq!(raised.files.operator[POLICY_FILE], policy.replace('4', "5"));
-    for (key, value) in [(RETENTION, "9d"), ("goals.mine.mode", "observe")] {
+    for (key, value) in [(RETENTION, "9d"), ("goals.racks-differ.mode", "observe")] {
         let after = set(&before, key, Some(value)).unwrap();
         assert_eq!(set(&after, key, None).unwrap().files, before.files);
     }
     for (key, value) in [
-        ("goals.mine.schedule", Some("0 0 3 * * *\n")),
-        ("goals.mine.repair", Some("trim")),
+        ("goals.racks-differ.schedule", Some("0 0 3 * * *\n")),
+        ("goals.racks-differ.repair", Some("trim")),
+        ("goals.mine.mode", Some("observe")),
         ("goals.mine.summary", None),
         ("goals.mine.param.age", None),
         ("goals.mine.mode", None),
@@ -138,9 +139,9 @@ const CHOICES: [(&str, [&str; 2]); 13] = [
     ("goals.removals-finish.mode", ["observe", "repair"]),
     ("goals.racks-differ.window", ["01:00-05:00 UTC", "none"]),
     ("goals.racks-differ.breaker", ["5", "5, 1%"]),
-    ("goals.mine.mode", ["observe", "repair"]),
-    ("goals.mine.schedule", ["0 0 3 * * *", "0 * * * * *"]),
-    ("goals.mine.param.age", ["0", "3d"]),
+    ("goals.replicas-scrubbed.mode", ["observe", "repair"]),
+    ("goals.replicas-scrubbed.schedule", ["0 0 3 * * *", "0 * * * * *"]),
+    ("goals.replicas-scrubbed.param.age", ["0", "3d"]),
     ("limits.trim.in_flight", ["7", "40"]),
     ("limits.trim.bytes_per_second", ["0", "1000000"]),
     ("limits.fleet.in_flight", ["1", "9"]),
@@ -167,6 +168,10 @@ fn set_any(old: &Definitions, pick: impl Fn(usize) -> usize) -> Option<Definitio
     let value = values.get(pick(3)).copied();
     let mut before = effective_values(old);
     before.remove(key)?;
+    if !old.own_files(key).is_empty() {
+        assert!(set(old, key, value).unwrap_err().to_string().contains("edit that file"));
+        return None;
+    }
     let new = match value {
         Some(_) => set(old, key, value).unwrap(),
         None => set(old, key, None).ok()?,
