@@ -1,6 +1,9 @@
-//! Runs the tutorial and the guides to backups and recovery from top to bottom, so that a command
-//! which is added to a page is run too. `demo` runs the README, and `policies` the policy guide.
+//! Runs the tutorial and the guides to goals, backups and recovery from top to bottom, so that a
+//! command which is added to a page is run too.
+//!
+//! `demo` runs the README, and `policies` the policy guide.
 
+mod goals;
 mod recovery;
 mod tutorial;
 
@@ -13,6 +16,7 @@ use trued_testkit::process::program;
 const README: &str = include_str!("../../README.md");
 const TUTORIAL: &str = include_str!("../../docs/tutorial.md");
 const POLICY: &str = include_str!("../../docs/how-to/set-a-policy.md");
+const GOAL: &str = include_str!("../../docs/how-to/write-a-goal.md");
 const RECOVERY: &str = include_str!("../../docs/how-to/recover-from-a-disaster.md");
 
 /// `rm` tries twice, because an agent can add a file to a replica while it is being deleted.
@@ -52,7 +56,7 @@ fn assert_succeeds(command: &mut Command, logs: impl FnOnce() -> String) {
 
 #[test]
 fn prose_names_only_commands_that_a_block_runs() {
-    for page in [README, TUTORIAL, POLICY, RECOVERY] {
+    for page in [README, TUTORIAL, POLICY, GOAL, RECOVERY] {
         let run = commands(page);
         let prose = markdown::prose(page).replace('\n', " ");
         for span in prose.split('`').skip(1).step_by(2).filter(|span| span.starts_with("trued ")) {

@@ -183,7 +183,8 @@ impl PolicyFleet {
     fn enforce(&self, goal: &Recipe) -> Value {
         let plan = self.enforce_with_deletions(goal);
         assert_eq!(plans::subjects(&plan, "deleted"), 0, "{plan:#}");
-        assert!(plan["review"]["confirmation"].is_null(), "{plan:#}");
+        let is_costly = plan["review"]["costs"] != serde_json::json!([]);
+        assert_eq!(plan["review"]["confirmation"].is_u64(), is_costly, "{plan:#}");
         plan
     }
 
@@ -260,10 +261,11 @@ impl PolicyFleet {
         for name in ["created", "moved", "removed", "raised"] {
             assert_eq!(plans::figure(&plan, name), 0, "{name}: {plan:#}");
         }
-        let (set, why) = blocks("Diagnose", "sh")[example].trim().split_once('\n').unwrap();
+        let (apply, why) = blocks("Diagnose", "sh")[example].trim().split_once('\n').unwrap();
         let documented = blocks("Diagnose", "text")[example].trim();
         let attempts = self.attempts();
-        self.fleet.run_ok(&arguments(set));
+        let apply = apply.replace("apply ", &format!("apply {}/", self.fleet.directory.display()));
+        self.fleet.run_ok(&arguments(&apply));
         self.wait_until(documented, || self.fleet.run_ok(&arguments(why)).contains(documented));
         assert!(!self.evaluate(&[]));
         let open = self.query("SELECT goal FROM findings");
@@ -314,8 +316,9 @@ impl PolicyFleet {
 fn every_block_of_commands_has_a_test() {
     let tested = [
         ("# Set a policy", 1),
+        // The tutorial's test continues with these.
+        ("Keep archives", 2),
         ("Keep repositories in the EU", 2),
-        ("Keep archives", 1),
         ("Move unused repositories", 1),
         ("Keep one replica on SSD", 1),
         ("Repack only at night", 1),
@@ -403,7 +406,7 @@ fn placement_recipes_converge() {
     assert!(test.rebalanced_into("rack-5") && !test.rebalanced_into("rack-3"));
 
     // fs-5 is still empty, so the existing archive has to move.
-    test.run_commands("Keep archives");
+    test.fleet.run_ok(&arguments(blocks("Keep archives", "sh")[0].trim()));
     assert!(plans::figure(&test.enforce(&recipe("archive-on-hdd")), "moved") > 0);
     test.fleet.run_ok(&["repo", "create", "archive/new"]);
     test.converge();

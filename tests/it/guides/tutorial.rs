@@ -1,7 +1,8 @@
-//! Follows the tutorial, and waits for each repair that it shows.
+//! Follows the tutorial, and waits for each repair that it shows. Then starts the policy guide.
 
-use super::{TUTORIAL, assert_succeeds, commands, shell};
+use super::{POLICY, TUTORIAL, assert_succeeds, commands, shell};
 use trued_testkit::process::Process;
+use trued_testkit::recipes::recipe;
 use trued_testkit::secs;
 use trued_testkit::source::small;
 use trued_testkit::up::agent_pid;
@@ -32,8 +33,12 @@ fn tutorial_damages_a_fleet_that_heals() {
     let mut holders: Vec<String> = Vec::new();
     for section in page.split("\n## ") {
         if section.contains("Press Ctrl-C") {
+            assert!(fleet.logs().contains("re-replicate of trued"), "{}", fleet.logs());
             fleet.signal("INT");
             fleet.wait_for_exit(secs(60));
+            fleet = Process::start(&mut shell(&checkout, &commands(section)[0]));
+            fleet.wait_until_up(secs(60));
+            break;
         }
         let section = with_holders(section, &holders);
         for mut line in commands(&section).into_iter().filter(|line| line != start) {
@@ -57,6 +62,12 @@ fn tutorial_damages_a_fleet_that_heals() {
             }
         }
     }
-    assert!(fleet.logs().contains("re-replicate of trued"), "{}", fleet.logs());
-    assert!(!data.exists());
+
+    let rule = recipe("archive-on-hdd");
+    std::fs::write(checkout.join("archive-on-hdd.sql"), rule.text).unwrap();
+    let (first_steps, _) = POLICY.split_once("## Keep repositories in the EU").unwrap();
+    let labels = commands(POLICY).into_iter().filter(|line| line.contains("fileserver label"));
+    for line in commands(first_steps).into_iter().chain(labels) {
+        assert_succeeds(&mut terminal(&line), || fleet.logs());
+    }
 }
