@@ -217,6 +217,7 @@ CREATE VIEW mirror_status AS
 ---   is untracked
 --- - `is_oldest`: whether the fileserver has no older quarantined copy of the repository
 --- - `repository`, `removed_at`: NULL if the database knows nothing of the repository
+--- - `owner`: also NULL once the repository is purged
 --- - `purged`, `abandoned_fork`: whether the repository is known to be gone for good, and whether
 ---   it was a fork that never completed
 --- - `forbidden`: whether a strict rule forbids the fileserver for the repository
@@ -228,6 +229,7 @@ CREATE VIEW leftover_copies AS
                     WHERE q.repository_id = c.repository_id AND q.fileserver_id = c.fileserver_id) AS is_oldest,
          COALESCE((SELECT COALESCE(p.removed_name, p.name) FROM repositories p WHERE p.id = c.repository_id),
                   (SELECT t.name FROM tombstones t WHERE t.repository_id = c.repository_id)) AS repository,
+         (SELECT p.owner FROM repositories p WHERE p.id = c.repository_id) AS owner,
          COALESCE((SELECT p.removed_at FROM repositories p WHERE p.id = c.repository_id),
                   (SELECT t.removed_at FROM tombstones t WHERE t.repository_id = c.repository_id)) AS removed_at,
          (SELECT t.removed_at FROM tombstones t WHERE t.repository_id = c.repository_id) IS NOT NULL

@@ -58,7 +58,7 @@ pub const PUBLISHED: &[Relation] = &[
         NAMED_REPOSITORY,
         "Repositories that are not healthy, and the risk",
     ),
-    stable("leftover_copies", REPLICA, "Copies on the disks that are not replicas"),
+    stable("leftover_copies", NAMED_REPLICA, "Copies on the disks that are not replicas"),
     stable("lfs_details", REPOSITORY, "LFS objects with their state"),
     stable("mirror_status", NAMED_REPOSITORY, "Mirrors with their upstream and last pull"),
     stable("open_findings", NAMED_REPLICA, "Open findings of all goals"),
