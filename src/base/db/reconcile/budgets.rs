@@ -174,10 +174,11 @@ async fn record(
     Ok(())
 }
 
-/// Deletes the record of a raised factor, so that no later undo lowers an operator's own choice.
-pub async fn forget_raise(db: &Database, finding: FindingId) -> Result<()> {
-    let sql = r"/* budgets::forget_raise */
-        DELETE FROM destructive_actions
+/// Marks a raise as reversed, so that no later undo lowers an operator's own choice.
+pub async fn mark_reversed(db: &Database, finding: FindingId) -> Result<()> {
+    let sql = r"/* budgets::mark_reversed */
+        UPDATE destructive_actions
+           SET previous_factor = NULL
          WHERE finding_id = $1 AND raised_to IS NOT NULL";
     db.write(sql).bind(finding).execute().await.map(drop)
 }
@@ -347,7 +348,7 @@ pub struct DestructiveAction {
     pub subject: String,
     pub repository_id: Option<RepositoryId>,
     pub step: String,
-    /// The replication factor before it was changed.
+    /// The replication factor before it was changed. `None` once a raise is reversed.
     pub previous_factor: Option<i64>,
     /// The new replication factor, if it was raised.
     pub raised_to: Option<i64>,

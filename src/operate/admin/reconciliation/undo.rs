@@ -82,7 +82,8 @@ fn assess(action: &DestructiveAction) -> Assessment {
     const PROGRAM_RAN: &str = "its program may have had other effects";
     let ran_program = action.step == Step::Exec.as_str();
     let removed_repository = action.step == Step::RemoveRepository.as_str();
-    if removed_repository && action.removed_by_step_at.is_none() {
+    let is_reversed = action.raised_to.is_some() && action.previous_factor.is_none();
+    if is_reversed || (removed_repository && action.removed_by_step_at.is_none()) {
         return Assessment::Intact;
     }
     if !ran_program && !removed_repository && action.previous_factor.is_none() {
@@ -194,7 +195,7 @@ pub async fn undo(
             Assessment::Reversible(reversal) => match undo.reverse(&reversal, dry_run).await {
                 Ok(()) => {
                     if action.raised_to.is_some() && !dry_run {
-                        budgets::forget_raise(&admin.db, action.finding_id).await?;
+                        budgets::mark_reversed(&admin.db, action.finding_id).await?;
                     }
                     reversal.update(&mut selected);
                     lines.push(reversal.describe(dry_run));
