@@ -52,7 +52,7 @@ fn wait_covers_follow_on_copies_and_ignores_other_findings() {
     let up = fleet_with_site();
     up.run_ok(&["exception", "pause", "replicas-suffice", "--for", "1h", "--reason", "a storm"]);
     let wait = "apply --yes --wait --timeout 2m";
-    let blocked = run(&up, wait, RAISE_GOAL, 3);
+    let blocked = run(&up, &format!("{wait} --confirm 1"), RAISE_GOAL, 3);
     assert!(blocked.contains("is blocked: replicas-suffice: paused"), "{blocked}");
     run_confirmed(&["policy", "set", "routing.rules=# unrelated"], |line| up.run(line));
     run(&up, wait, RAISE_GOAL, 3);
@@ -114,6 +114,6 @@ fn wait_keeps_the_pace_of_a_batch_and_fails_on_a_blocked_notification() {
     up.run_ok(&["repo", "create", "other"]);
     let pace = "-- batch: 1 order by repository_id\n-- schedule: 0 0 0 29 2 *\n";
     let paced = RAISE_GOAL.replace("name = 'site' AND ", "").replace("--\n", pace);
-    run(&up, "apply --yes --wait --timeout 15s", &paced, 6);
+    run(&up, "apply --confirm 2 --wait --timeout 15s", &paced, 6);
     assert_eq!(up.replicas("other").len(), 3);
 }

@@ -132,7 +132,7 @@ const COMMANDS: &[(&str, &str, i32)] = &[
     ("apply", "--builtin", 2),
     ("policy rollback", "1 --dry-run", 0),
     ("goal undo", "always --dry-run", 0),
-    ("goal remove", "always --dry-run", 0),
+    ("goal remove", "spare --yes", 0),
     ("goal show --explain", "always", 0),
     ("goal evaluate", "always", 3),
     ("goal evaluate --dry-run", "always", 3),
@@ -191,6 +191,7 @@ const COMMANDS: &[(&str, &str, i32)] = &[
 const UNMET_GOAL: &str = "\
 -- summary: No repository is named demo.
 -- repair:  nothing
+-- severity: high
 SELECT name AS key, 'because' AS reason
   FROM repositories
  WHERE name = 'demo';
@@ -291,6 +292,7 @@ fn every_command_has_documented_json_and_exit_code() {
         ("goals/flood.sql", flood.as_str()),
     ];
     up.policy().install(&files);
+    up.policy().install(&[("goals/spare.sql", "SELECT 1 AS n WHERE FALSE;\n")]);
     // The local commands read the same files from the data directory.
     for (path, text) in files {
         std::fs::write(up.data().join(path), text).expect("written");

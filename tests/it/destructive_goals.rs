@@ -107,7 +107,7 @@ fn assert_lowered_factors_are_restored(up: &LocalFleet) {
     assert_eq!(plan["review"]["confirmation"], 3, "{plan:#}");
     assert_eq!(plans::figure(&plan, "lowered"), 3);
     assert_eq!(plans::figure(&plan, "moved"), 0);
-    assert_eq!(plans::subjects(&plan, "deleted"), 3, "{plan:#}");
+    assert_eq!(plan["simulation"]["weakened"]["count"], 3, "{plan:#}");
 
     write_file(&up.data(), "goals/two-suffice.sql", LOWER_GOAL);
     wait_for_refusal(up, |refusal| refusal.contains("--confirm 3"));

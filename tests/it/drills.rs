@@ -392,7 +392,11 @@ impl Witness {
         assert_fails(&push("shop", "+main~:refs/heads/main"), "rule");
         assert_fails(&push("mirror", "main:refs/heads/new"), "read-only mirror");
         assert!(push("shop", "main:refs/heads/new").status.success());
-        assert!(push("created", "main").status.success());
+        // These pushes upload no LFS objects, so a new repository gets a commit without pointers.
+        let empty = git(&self.clone, &["hash-object", "-w", "-t", "tree", "/dev/null"]);
+        let commit = git(&self.clone, &["commit-tree", "-m", "empty", &empty]);
+        git(&self.clone, &["branch", "--force", "plain", &commit]);
+        assert!(push("created", "plain:main").status.success());
         let upload = ["lfs", "push", "--object-id", &url(up, "shop"), &secret_oid()];
         lfs::try_git(&self.clone, &upload);
         assert_eq!(find(&up.data(), &secret_oid()), Vec::<PathBuf>::new());

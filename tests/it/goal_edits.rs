@@ -133,28 +133,28 @@ fn saved_files_never_revert_a_command() {
     };
     let is_conflict = |refusal: &str| refusal.contains("a command has also changed policy.toml");
     std::fs::write(up.data().join("dump.sql"), [0xff_u8]).expect("written");
-    save_limit(&up, 501);
+    save_limit(&up, 2501);
     wait_until("the limit is applied", secs(60), || {
-        if limit(&up) == "501" { Ok(()) } else { Err(up.logs()) }
+        if limit(&up) == "2501" { Ok(()) } else { Err(up.logs()) }
     });
 
-    run_confirmed(&["policy", "set", "limits.fleet.in_flight=502"], |line| up.run(line));
+    run_confirmed(&["policy", "set", "limits.fleet.in_flight=2502"], |line| up.run(line));
     write_file(&up.data(), "goals/probe.sql", VALID_GOAL);
     wait_for_probe(&up, |_| true);
-    save_limit(&up, 503);
+    save_limit(&up, 2503);
     wait_for_refusal(&up, is_conflict);
     up.process().signal("TERM");
     up.process().wait_for_exit(secs(60));
     up.launch();
     wait_for_refusal(&up, is_conflict);
     assert!(is_conflict(&up.logs()), "{}", up.logs());
-    assert_eq!(limit(&up), "502");
+    assert_eq!(limit(&up), "2502");
 
     up.run_ok(&["apply", up.data().to_str().expect("text"), "--yes"]);
-    assert_eq!(limit(&up), "503");
+    assert_eq!(limit(&up), "2503");
     up.run_ok(&["policy", "rollback", "--emergency"]);
     wait_for_refusal(&up, str::is_empty);
-    assert_eq!(limit(&up), "502");
+    assert_eq!(limit(&up), "2502");
 
     // The record of what was applied does not hold for another database.
     let mut other = LocalFleet::idle(&["--fileservers", "1"]);
@@ -163,7 +163,7 @@ fn saved_files_never_revert_a_command() {
     }
     drop(up);
     other.launch();
-    assert_eq!(limit(&other), "503");
+    assert_eq!(limit(&other), "2503");
 }
 
 #[test]

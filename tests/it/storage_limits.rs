@@ -84,7 +84,7 @@ fn raising_the_limit_or_freeing_space_lifts_the_refusal() {
         git_client_ok(&source, &["push", &url, ":big"]);
         git(&source, &["commit", "-q", "--allow-empty", "-m", "more"]);
         assert_refused(&git_client(&source, &["push", &url, "main"]));
-        run_ok(up, "repo purge-unreachable acme/site --yes --reason test");
+        run_ok(up, "repo purge-unreachable acme/site --yes --wait --reason test");
         wait_until_refusing(up, false);
         git_client_ok(&source, &["push", &url, "main"]);
 

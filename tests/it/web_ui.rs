@@ -215,11 +215,8 @@ fn assert_checks_detect_problems(browser: &Browser, base: &str) {
 /// Searches from the layout, then sorts a table across a live refresh.
 fn assert_search_and_sorting_work(browser: &Browser, base: &str) {
     browser.open(&format!("{base}/policy"));
-    let shown = texts(browser, "main").concat();
-    assert!(
-        shown.contains("have their default") && !shown.contains("replication.minimum"),
-        "{shown}"
-    );
+    let shown = browser.run("return document.querySelector('main').innerText").to_string();
+    assert!(shown.contains("have their default") && !shown.contains("replication.min"), "{shown}");
     browser.run(
         "const box = document.querySelector('[name=q]'); box.value = 'fir'; box.form.submit();",
     );
