@@ -104,6 +104,7 @@ fn interrupted_creation_expires_only_if_it_has_certainly_stored_nothing() {
     execute(&fleet, "UPDATE imports SET created_at = 1 WHERE name = 'on-former-disk'");
     execute(&fleet, "UPDATE imports SET active_at = strftime('%s') * 1000 - 31000");
     execute(&fleet, "UPDATE imports SET active_at = 0 WHERE name <> 'recent'");
+    fleet.start_worker();
     wait_until("only the empty one has expired", secs(80), || {
         let list = fleet.json(&["repo", "list", "--interrupted"]);
         let names: Vec<_> =
