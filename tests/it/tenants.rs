@@ -1,6 +1,7 @@
 //! What one tenant sends harms neither its own clones nor anyone else.
 
 use crate::lfs;
+use crate::ref_updates::post;
 use crate::router::clone_url;
 use futures::future::join_all;
 use serde_json::json;
@@ -36,6 +37,43 @@ fn new_lfs_pointer_needs_its_object_unless_the_repository_is_exempt() {
         up.run_ok(&["repo", "label", name, "external-lfs"]);
         assert!(push().status.success());
     }
+}
+
+#[test]
+fn stored_lfs_pointer_needs_its_object_to_enter_a_tip() {
+    let up = LocalFleet::quiet(&[]);
+    let source = small(&up.sources(), "site", 1);
+    let oid = "1".repeat(64);
+    let pointer = format!("version https://git-lfs.github.com/spec/v1\noid sha256:{oid}\nsize 5\n");
+    git(&source, &["switch", "-qc", "side"]);
+    std::fs::write(source.join("a.bin"), pointer).unwrap();
+    git(&source, &["add", "a.bin"]);
+    git(&source, &["commit", "-qm", "add"]);
+    let older = git(&source, &["rev-parse", "HEAD"]);
+    git(&source, &["revert", "--no-edit", "HEAD"]);
+    git(&source, &["switch", "-qc", "merged", "main"]);
+    git(&source, &["merge", "-q", "--no-ff", "--no-edit", &older]);
+    up.run_ok(&["repo", "create", "ann/site"]);
+    let url = clone_url(&up, "ann/site");
+    git_client_ok(&source, &["push", &url, "main", "side"]);
+
+    for refspec in ["side~:main", "+side~:side", "side~:refs/tags/v1", "merged:main"] {
+        let output = output_text(&git_client(&source, &["push", &url, refspec]));
+        assert!(output.contains("lacks the LFS objects of a.bin"), "{refspec}: {output}");
+    }
+    let api = url.replace("/ann/site.git", "/api/v3/repos/ann/site");
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    for (path, body) in [
+        ("merges", json!({ "base": "main", "head": older })),
+        ("git/refs", json!({ "ref": "refs/heads/new", "sha": older })),
+    ] {
+        let request = http_client().post(format!("{api}/{path}")).json(&body);
+        let text = runtime.block_on(async { request.send().await?.text().await }).unwrap();
+        assert!(text.contains("lacks the LFS objects of a.bin"), "{path}: {text}");
+    }
+    let change = json!({ "changes": [{ "name": "refs/heads/new", "old": null, "new": older }] });
+    let (_, result) = post(&up, "/api/v1/repositories/ann%2Fsite/refs", &change);
+    assert!(result.to_string().contains("lacks the LFS objects of a.bin"), "{result}");
 }
 
 /// Commits a tree that has so many entries at each level, from the innermost to the root.

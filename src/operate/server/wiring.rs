@@ -19,7 +19,7 @@ use trued_model::rng::Rng;
 use trued_notify::{AttemptNotifier, ReconcileTrigger, RedisTransport, SendBuffer};
 use trued_object_store::Store;
 use trued_object_store::lfs::LfsStore;
-use trued_replication::push::PushCoordinator;
+use trued_replication::push::{PushCoordinator, PushSettings};
 use trued_revisions::ActiveDefinitions;
 use trued_rpc::AgentClient;
 use trued_runtime::clock::DatabaseClock;
@@ -150,7 +150,10 @@ impl ProcessContext {
         credentials: &Credentials,
     ) -> anyhow::Result<PushCoordinator> {
         Ok(PushCoordinator {
-            settings: self.config.push.clone(),
+            settings: PushSettings {
+                checks_lfs_pointers: self.lfs_store.is_some(),
+                ..self.config.push.clone()
+            },
             reconcile_trigger: self.trigger.clone(),
             tasks: shutdown.clone(),
             ..PushCoordinator::for_server(

@@ -24,7 +24,7 @@ use trued_git::{ResourceUsage, UsageMeter};
 use trued_model::ByteSize;
 use trued_model::fleet::ObjectFormat;
 use trued_model::wire::push::LfsPointer;
-use trued_pack::{NewPack, Push, SmallFile};
+use trued_pack::{NewPack, Push, SmallFile, TipChanges};
 
 use message::{Answer, Request, Response, Task};
 
@@ -102,9 +102,9 @@ impl PackChecker {
         pack: &[u8],
         meter: &UsageMeter,
     ) -> Option<AcceptedPush> {
-        let PushQuestions { pairs, finds_lfs_pointers } = questions;
+        let PushQuestions { pairs, tip_changes } = questions;
         let count = pairs.len();
-        let task = Task::Accept { push, pairs, finds_lfs_pointers };
+        let task = Task::Accept { push, pairs, tip_changes };
         let (response, body) = self.call(repository, format, task, pack)?;
         meter.add(ResourceUsage { cpu: response.cpu, memory: ByteSize::new(response.memory) });
         let Answer::Accepted { pack, ancestors, lfs_pointers } = response.answer else {
@@ -122,12 +122,12 @@ impl PackChecker {
         &self,
         repository: &Path,
         format: ObjectFormat,
-        staged: PathBuf,
-        tips: Vec<String>,
+        staged: Option<PathBuf>,
+        tip_changes: TipChanges,
         meter: &UsageMeter,
     ) -> Option<Vec<LfsPointer>> {
         let (response, _) =
-            self.call(repository, format, Task::LfsPointers { staged, tips }, &[])?;
+            self.call(repository, format, Task::LfsPointers { staged, tip_changes }, &[])?;
         meter.add(ResourceUsage { cpu: response.cpu, memory: ByteSize::new(response.memory) });
         let Answer::LfsPointers(found) = response.answer else { return None };
         Some(found)
@@ -312,7 +312,8 @@ struct FreeSlot(Option<Connection>);
 pub(crate) struct PushQuestions {
     /// For [`trued_pack::are_ancestors`].
     pub(crate) pairs: Vec<(String, String)>,
-    pub(crate) finds_lfs_pointers: bool,
+    /// Set if it needs the new LFS pointers.
+    pub(crate) tip_changes: Option<TipChanges>,
 }
 
 /// A push whose objects are valid and whose new values are connected.

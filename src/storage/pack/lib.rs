@@ -28,7 +28,7 @@ pub use ancestry::are_ancestors;
 pub use builder::{ObjectKind, PackBuilder};
 pub use file::{BlobMode, MAX_FILE_BYTES, SmallFile, read_file};
 pub use merge::{MAX_MERGE_BYTES, merge};
-pub use new_files::{FileFilter, find_new_files};
+pub use new_files::{FileFilter, TipChanges, find_new_files};
 pub use store::{ObjectStore, peel};
 
 /// The hash function that names a repository's objects.

@@ -1,19 +1,21 @@
 //! Finds the small files that a push adds to the trees of its new tips.
+//!
+//! The trees decide, not the pack: a ref move or a merge adds files that the repository has stored
+//! for a long time, and a client that is behind sends old files again.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 
 use gix_hash::ObjectId;
 use gix_object::Kind;
+use serde::{Deserialize, Serialize};
 
-use crate::object::{Commit, Mode, Tag, parse_id, parse_tree};
+use crate::object::{Commit, Mode, parse_id, parse_tree};
 use crate::store::StoreReader;
-use crate::{Declined, ObjectStore, read_file};
+use crate::{Declined, ObjectStore};
 
-/// Pushed objects that one search looks at, which take about 0.1 s.
+/// Changed entries that one [`TreeDiff`] looks at, which take about 0.1 s.
 const MAX_VISITS: usize = 50_000;
 const MAX_FILES: usize = 1_000;
-/// Deeper directories are skipped. Linux cannot check them out.
-const MAX_PATH_LEN: usize = 4_096;
 
 /// The files to look for.
 #[derive(Debug, Clone)]
@@ -21,108 +23,171 @@ pub struct FileFilter<T> {
     pub sizes: std::ops::RangeInclusive<usize>,
     /// Returns `None` for a file that is of no interest.
     pub parse: fn(&[u8]) -> Option<T>,
-    /// Nothing is found if any tip has a file of this name in its root.
+    /// Nothing is found if a file of this name is in the root of a new tip, or of a default branch
+    /// that the push leaves alone.
     pub unless: &'static [u8],
 }
 
-/// Returns the paths and contents of the files that are in `pushed` and in the tree of a tip, but
-/// not at that path in the last stored commit before the tip. Beyond a limit, or after an
-/// unreadable object, it returns those that it has found by then.
+/// How a push changes the tips of refs. All IDs are hexadecimal.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct TipChanges {
+    /// The old value, if any, and the new value of each ref.
+    pub updates: Vec<(Option<String>, String)>,
+    /// The tip of the default branch before the push.
+    pub head: Option<String>,
+}
+
+/// Returns the paths and contents of the files that are in the tree of a new tip, but in neither
+/// that of the ref's old tip nor that of the default branch. A renamed file is not new. Beyond a
+/// limit, or after an unreadable object, it returns those that it has found by then.
 pub fn find_new_files<T>(
-    pushed: &ObjectStore,
-    stored: &ObjectStore,
-    tips: &[String],
+    store: &ObjectStore,
+    changes: &TipChanges,
     filter: &FileFilter<T>,
 ) -> Vec<(Vec<u8>, T)> {
-    let reader = StoreReader::new(pushed);
-    let mut search = Search { reader, stored, filter, seen: HashSet::new(), found: Vec::new() };
-    let _ = tips.iter().try_for_each(|tip| search.search_tip(tip));
-    search.found
-}
-
-struct Search<'a, T> {
-    /// Reads only the pushed objects.
-    reader: StoreReader<'a>,
-    stored: &'a ObjectStore,
-    filter: &'a FileFilter<T>,
-    seen: HashSet<ObjectId>,
-    found: Vec<(Vec<u8>, T)>,
-}
-
-impl<T> Search<'_, T> {
-    fn search_tip(&mut self, tip: &str) -> Result<(), Declined> {
-        let hash = self.reader.hash;
-        let mut id = parse_id(tip.as_bytes(), hash)?;
-        while self.is_new(id)? {
-            match self.reader.kind(id)? {
-                Kind::Tag => id = Tag::parse(&self.reader.read(id)?.data, hash)?.target,
-                Kind::Commit => return self.search_commit(id),
-                Kind::Tree | Kind::Blob => break,
+    let mut search = TreeDiff::new(store);
+    // Most pushes have no such file, and pay for one comparison.
+    let mut confirmation = None;
+    let mut found = Vec::new();
+    for (old, new) in &changes.updates {
+        let Some(tip) = search.root(new) else { continue };
+        let bases = old.iter().chain(&changes.head);
+        let nearest = bases.clone().find_map(|base| search.root(base));
+        let mut files = search.matching_files(tip, nearest, filter, MAX_FILES - found.len());
+        for base in bases {
+            if !files.is_empty() {
+                let diff = confirmation.get_or_insert_with(|| TreeDiff::new(store));
+                let gained = diff.gained_blobs(tip, base);
+                files.retain(|(file, _)| gained.contains(&file.id));
             }
         }
-        Ok(())
+        found.extend(files.into_iter().map(|(file, content)| (file.path, content)));
+    }
+    if !found.is_empty() && is_exempt(store, changes, filter.unless) {
+        found.clear();
+    }
+    found
+}
+
+fn is_exempt(store: &ObjectStore, TipChanges { updates, head }: &TipChanges, name: &[u8]) -> bool {
+    let kept_head = head.iter().filter(|_| updates.iter().all(|(old, _)| old != head));
+    let mut diff = TreeDiff::new(store);
+    kept_head.chain(updates.iter().map(|(_, new)| new)).any(|tip| {
+        let Some(tree) = diff.root(tip).and_then(|id| diff.reader.read(id).ok()) else {
+            return false;
+        };
+        let entries = parse_tree(&tree.data, diff.reader.hash).unwrap_or_default();
+        entries.iter().any(|entry| entry.name == name)
+    })
+}
+
+struct ChangedFile {
+    path: Vec<u8>,
+    id: ObjectId,
+}
+
+/// Compares trees within one budget.
+struct TreeDiff<'a> {
+    reader: StoreReader<'a>,
+    /// Compared entries, each with what it replaces. Repeated subtrees are thus read once.
+    seen: HashSet<(ObjectId, Option<ObjectId>)>,
+    visits: usize,
+}
+
+impl<'a> TreeDiff<'a> {
+    fn new(store: &'a ObjectStore) -> Self {
+        Self { reader: StoreReader::new(store), seen: HashSet::new(), visits: 0 }
     }
 
-    fn search_commit(&mut self, commit: ObjectId) -> Result<(), Declined> {
-        let FileFilter { sizes, parse, unless } = self.filter;
-        let root = Commit::parse(&self.reader.read(commit)?.data, self.reader.hash)?.tree;
-        let mut pending = Vec::from_iter(self.is_new(root)?.then(|| (Vec::new(), root)));
-        let mut base = None;
-        while let Some((directory, id)) = pending.pop() {
-            let tree = self.reader.read(id)?;
-            let entries = parse_tree(&tree.data, self.reader.hash)?;
-            if id == root && entries.iter().any(|entry| entry.name == *unless) {
-                self.found.clear();
-                return Err(Declined::Unusual("an exempt tip"));
-            }
-            for entry in entries {
+    /// Returns the tree of a commit, which may be behind tags.
+    fn root(&mut self, tip: &str) -> Option<ObjectId> {
+        let hash = self.reader.hash;
+        let peeled = self.reader.peel(parse_id(tip.as_bytes(), hash).ok()?).ok()?;
+        let (commit, Kind::Commit) = peeled else { return None };
+        Some(Commit::parse(&self.reader.read(commit).ok()?.data, hash).ok()?.tree)
+    }
+
+    /// Returns up to `limit` changed files that pass the filter and that no earlier call returned.
+    fn matching_files<T>(
+        &mut self,
+        tree: ObjectId,
+        base: Option<ObjectId>,
+        filter: &FileFilter<T>,
+        limit: usize,
+    ) -> Vec<(ChangedFile, T)> {
+        let changed = self.changed_files(tree, base);
+        let parse = |file: ChangedFile| {
+            let size = usize::try_from(self.reader.size(file.id).ok()?).ok()?;
+            let blob = filter.sizes.contains(&size).then(|| self.reader.read(file.id))?.ok()?;
+            Some((file, (filter.parse)(&blob.data)?))
+        };
+        changed.into_iter().filter_map(parse).take(limit).collect()
+    }
+
+    /// Returns the blobs of `tree` that the commit `base` has neither at that path, nor at one that
+    /// `tree` has changed.
+    fn gained_blobs(&mut self, tree: ObjectId, base: &str) -> HashSet<ObjectId> {
+        let base = self.root(base);
+        self.seen.clear();
+        let mut gained: HashSet<_> =
+            self.changed_files(tree, base).iter().map(|file| file.id).collect();
+        self.seen.clear();
+        for lost in base.map(|base| self.changed_files(base, Some(tree))).unwrap_or_default() {
+            gained.remove(&lost.id);
+        }
+        gained
+    }
+
+    /// Returns the regular files of `tree` that differ from those of `base`, as far as it gets.
+    fn changed_files(&mut self, tree: ObjectId, base: Option<ObjectId>) -> Vec<ChangedFile> {
+        let mut files = Vec::new();
+        let _ = self.collect(tree, base, &mut files);
+        files
+    }
+
+    fn collect(
+        &mut self,
+        tree: ObjectId,
+        base: Option<ObjectId>,
+        files: &mut Vec<ChangedFile>,
+    ) -> Result<(), Declined> {
+        let hash = self.reader.hash;
+        let mut pending = Vec::from_iter((Some(tree) != base).then(|| (Vec::new(), tree, base)));
+        while let Some((directory, tree, base)) = pending.pop() {
+            let tree = self.reader.read(tree)?;
+            let base = base.map(|id| self.reader.read(id)).transpose()?;
+            let base_entries =
+                base.as_ref().map(|base| parse_tree(&base.data, hash)).transpose()?;
+            let replaced: HashMap<_, _> =
+                base_entries.iter().flatten().map(|entry| (entry.name, entry)).collect();
+
+            for entry in parse_tree(&tree.data, hash)? {
                 let id = entry.id.to_owned();
-                if directory.len() + entry.name.len() > MAX_PATH_LEN || !self.is_new(id)? {
+                let old = replaced.get(entry.name).filter(|old| old.mode == entry.mode);
+                let old = old.map(|old| old.id.to_owned());
+                let is_followed = matches!(entry.mode, Mode::Directory | Mode::File);
+                if !is_followed || old == Some(id) || !self.visit(id, old)? {
                     continue;
                 }
+                let path = [&directory, entry.name].concat();
+                self.reader.decoder.budget.charge(path.len() as u64)?;
                 if entry.mode == Mode::Directory {
-                    pending.push(([&directory, entry.name, b"/"].concat(), id));
-                } else if entry.mode == Mode::File
-                    && usize::try_from(self.reader.size(id)?)
-                        .is_ok_and(|size| sizes.contains(&size))
-                    && let Some(content) = parse(&self.reader.read(id)?.data)
-                {
-                    // A client that has not fetched the latest tips sends old files again.
-                    let path = [&directory, entry.name].concat();
-                    let base = base.get_or_insert_with(|| self.last_stored(commit));
-                    let read =
-                        |base: &String| read_file(self.stored, base, &path, *sizes.end()).ok();
-                    if base
-                        .as_ref()
-                        .and_then(read)
-                        .is_none_or(|old| old.id.parse().ok() != Some(id))
-                    {
-                        self.found.push((path, content));
-                    }
+                    pending.push(([&path[..], b"/"].concat(), id, old));
+                } else {
+                    files.push(ChangedFile { path, id });
                 }
             }
         }
         Ok(())
     }
 
-    /// Returns whether the object is pushed, and has not been seen. Fails at the search's limits.
-    fn is_new(&mut self, id: ObjectId) -> Result<bool, Declined> {
-        if self.seen.len() >= MAX_VISITS || self.found.len() >= MAX_FILES {
-            return Err(Declined::Limit("searched files"));
+    /// Returns whether this change is seen for the first time.
+    fn visit(&mut self, id: ObjectId, old: Option<ObjectId>) -> Result<bool, Declined> {
+        if self.visits == MAX_VISITS {
+            return Err(Declined::Limit("changed files"));
         }
-        Ok(self.reader.is_packed(id)? && self.seen.insert(id))
-    }
-
-    /// Follows first parents to a commit that the repository has.
-    fn last_stored(&mut self, mut id: ObjectId) -> Option<String> {
-        let mut stored = StoreReader::new(self.stored);
-        for _ in 0..MAX_FILES {
-            if stored.kind(id).is_ok() {
-                return Some(id.to_string());
-            }
-            let commit = self.reader.read(id).ok()?;
-            id = *Commit::parse(&commit.data, self.reader.hash).ok()?.parents.first()?;
-        }
-        None
+        let is_first = self.seen.insert((id, old));
+        self.visits += usize::from(is_first);
+        Ok(is_first)
     }
 }

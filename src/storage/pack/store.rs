@@ -30,7 +30,7 @@ const MAX_TAG_DEPTH: usize = 16;
 /// Large packs are mapped into memory on first use. A read error or truncation then raises SIGBUS,
 /// so a process that must survive a bad disk cannot use this type.
 pub struct ObjectStore {
-    directory: Option<PathBuf>,
+    directory: PathBuf,
     hash: HashKind,
     packs: Vec<StoredPack>,
 }
@@ -49,14 +49,9 @@ enum PackFile {
 
 impl ObjectStore {
     pub fn open(objects_dir: &Path, hash: HashKind) -> Result<Self, Declined> {
-        let mut store = Self { directory: Some(objects_dir.to_owned()), hash, packs: Vec::new() };
+        let mut store = Self { directory: objects_dir.to_owned(), hash, packs: Vec::new() };
         store.add_packs(objects_dir)?;
         Ok(store)
-    }
-
-    /// Returns a store that has only the packs that are added to it.
-    pub const fn empty(hash: HashKind) -> Self {
-        Self { directory: None, hash, packs: Vec::new() }
     }
 
     /// Adds the packs of another object directory, such as that of a staged push.
@@ -105,9 +100,8 @@ impl ObjectStore {
     }
 
     fn find_loose(&self, id: ObjectId) -> Result<Option<File>, Declined> {
-        let Some(directory) = &self.directory else { return Ok(None) };
         let hex = id.to_string();
-        match File::open(directory.join(&hex[..2]).join(&hex[2..])) {
+        match File::open(self.directory.join(&hex[..2]).join(&hex[2..])) {
             Ok(file) => Ok(Some(file)),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
             Err(error) => Err(error.into()),
@@ -168,10 +162,6 @@ struct LooseHeader {
 impl<'a> StoreReader<'a> {
     pub(crate) fn new(store: &'a ObjectStore) -> Self {
         Self { store, hash: store.hash, decoder: Decoder::new(Budget::DEFAULT_BYTES) }
-    }
-
-    pub(crate) fn is_packed(&mut self, id: ObjectId) -> Result<bool, Declined> {
-        Ok(self.store.find_packed(id, &mut self.decoder.budget)?.is_some())
     }
 
     /// Returns the type of an object without reading its content.

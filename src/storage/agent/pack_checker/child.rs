@@ -6,6 +6,7 @@ use std::os::fd::{AsFd as _, OwnedFd};
 use std::os::unix::fs::FileExt as _;
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt as _;
+use std::path::Path;
 use std::process::{Child, Command, ExitCode, Stdio};
 use std::time::Duration;
 
@@ -14,7 +15,7 @@ use trued_git::lfs::{MAX_POINTER_SIZE, Pointer, parse_pointer};
 use trued_model::ByteSize;
 use trued_model::humanize::truncate;
 use trued_model::wire::push::LfsPointer;
-use trued_pack::{Declined, FileFilter, NewPack, ObjectStore};
+use trued_pack::{Declined, FileFilter, NewPack, ObjectStore, TipChanges};
 
 use super::message::{self, Answer, PackSummary, Request, Response, Task};
 
@@ -86,19 +87,15 @@ pub(super) fn serve(mut socket: &UnixStream) -> io::Result<()> {
 fn perform(request: &Request, body: &[u8]) -> Result<(Answer, Vec<Vec<u8>>), Declined> {
     let Request { objects, hash, task } = request;
     match task {
-        Task::Accept { push, pairs, finds_lfs_pointers } => {
+        Task::Accept { push, pairs, tip_changes } => {
             let mut store = ObjectStore::open(objects, *hash)?;
             let new = trued_pack::accept(&mut store, push, body)?;
-            let mut lfs_pointers = Vec::new();
-            if let Some(new) = new.as_ref().filter(|_| *finds_lfs_pointers) {
-                let mut pushed = ObjectStore::empty(*hash);
-                pushed.add_new_pack(new)?;
-                let tips: Vec<_> = push.updates.iter().map(|update| update.new.clone()).collect();
-                lfs_pointers = find_lfs_pointers(&pushed, &store, &tips);
-            }
-            if let Some(new) = new.as_ref().filter(|_| !pairs.is_empty()) {
+            let has_questions = !pairs.is_empty() || tip_changes.is_some();
+            if let Some(new) = new.as_ref().filter(|_| has_questions) {
                 store.add_new_pack(new)?;
             }
+            let lfs_pointers =
+                tip_changes.iter().flat_map(|changes| find_lfs_pointers(&store, changes)).collect();
             let ancestors = trued_pack::are_ancestors(&store, pairs);
             Ok((
                 Answer::Accepted {
@@ -109,10 +106,9 @@ fn perform(request: &Request, body: &[u8]) -> Result<(Answer, Vec<Vec<u8>>), Dec
                 parts(new),
             ))
         }
-        Task::LfsPointers { staged, tips } => {
-            let pushed = ObjectStore::open(staged, *hash)?;
-            let found = find_lfs_pointers(&pushed, &ObjectStore::open(objects, *hash)?, tips);
-            Ok((Answer::LfsPointers(found), Vec::new()))
+        Task::LfsPointers { staged, tip_changes } => {
+            let store = open_with_staged(request, staged.as_deref())?;
+            Ok((Answer::LfsPointers(find_lfs_pointers(&store, tip_changes)), Vec::new()))
         }
         Task::Merge(packs) => {
             let new = trued_pack::merge(objects, *hash, packs)?;
@@ -128,20 +124,21 @@ fn perform(request: &Request, body: &[u8]) -> Result<(Answer, Vec<Vec<u8>>), Dec
             Ok((Answer::File { mode: file.mode, id: file.id }, vec![file.content]))
         }
         Task::Ancestry { staged, pairs } => {
-            let mut store = ObjectStore::open(objects, *hash)?;
-            if let Some(staged) = staged {
-                store.add_packs(staged)?;
-            }
+            let store = open_with_staged(request, staged.as_deref())?;
             Ok((Answer::Ancestors(trued_pack::are_ancestors(&store, pairs)), Vec::new()))
         }
     }
 }
 
-fn find_lfs_pointers(
-    pushed: &ObjectStore,
-    stored: &ObjectStore,
-    tips: &[String],
-) -> Vec<LfsPointer> {
+fn open_with_staged(request: &Request, staged: Option<&Path>) -> Result<ObjectStore, Declined> {
+    let mut store = ObjectStore::open(&request.objects, request.hash)?;
+    if let Some(staged) = staged {
+        store.add_packs(staged)?;
+    }
+    Ok(store)
+}
+
+fn find_lfs_pointers(store: &ObjectStore, changes: &TipChanges) -> Vec<LfsPointer> {
     // With the version line, the ID and the size.
     const MIN_POINTER_LEN: usize = 120;
     // Keeps the response within the size of a header.
@@ -161,7 +158,7 @@ fn find_lfs_pointers(
         oid,
         size,
     };
-    trued_pack::find_new_files(pushed, stored, tips, &filter).into_iter().map(describe).collect()
+    trued_pack::find_new_files(store, changes, &filter).into_iter().map(describe).collect()
 }
 
 fn parts(new: Option<NewPack>) -> Vec<Vec<u8>> {

@@ -11,7 +11,7 @@ use std::time::Duration;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use trued_model::wire::push::LfsPointer;
-use trued_pack::{BlobMode, HashKind, NewPack, Push};
+use trued_pack::{BlobMode, HashKind, NewPack, Push, TipChanges};
 
 const MAX_HEADER_BYTES: usize = 1 << 20;
 /// Exceeds the largest pack that [`trued_pack`] writes, with its index.
@@ -32,12 +32,13 @@ pub(super) enum Task {
         push: Push,
         /// As in [`Task::Ancestry`]. They do not affect whether the push is accepted.
         pairs: Vec<(String, String)>,
-        finds_lfs_pointers: bool,
+        /// Set if the answer needs the new LFS pointers.
+        tip_changes: Option<TipChanges>,
     },
     LfsPointers {
         /// The object directory of a staged push.
-        staged: PathBuf,
-        tips: Vec<String>,
+        staged: Option<PathBuf>,
+        tip_changes: TipChanges,
     },
     /// The stems of the packs, oldest first.
     Merge(Vec<String>),

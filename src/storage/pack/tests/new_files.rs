@@ -1,7 +1,7 @@
 //! Which files of a push count as new.
 
 use super::*;
-use crate::{FileFilter, find_new_files};
+use crate::{FileFilter, TipChanges, find_new_files};
 
 const FILTER: FileFilter<()> = FileFilter {
     sizes: 1..=100,
@@ -9,35 +9,55 @@ const FILTER: FileFilter<()> = FileFilter {
     unless: b"exempt",
 };
 
+fn found(repository: &Repository, old: Option<&str>, new: &str, head: Option<&str>) -> String {
+    let changes = TipChanges {
+        updates: vec![(old.map(str::to_owned), new.to_owned())],
+        head: head.map(str::to_owned),
+    };
+    let files = find_new_files(&repository.store(), &changes, &FILTER);
+    let paths: Vec<_> = files.iter().map(|(path, ())| str::from_utf8(path).unwrap()).collect();
+    paths.join(" ")
+}
+
 #[test]
 fn only_files_that_the_push_adds_to_its_tip_are_found() {
     for hash in HASHES {
-        let client = Repository::new(hash);
-        let server = Repository::new(hash);
-        let first = client.commit("main", &(file("old", 1) + &file("gone", 1)));
-        let base = client.commit("main", &format!("from {first}\nD gone\n"));
-        server.receive(&client, &base, &[]);
-        let found = |tip: &str, known: &[&str]| {
-            let pack = server.accept(tip, &[&base], &client.thin_pack(tip, known));
-            let mut pushed = ObjectStore::empty(hash);
-            pushed.add_new_pack(&pack.unwrap().unwrap()).unwrap();
-            let files = find_new_files(&pushed, &server.store(), &[tip.to_owned()], &FILTER);
-            let paths: Vec<_> =
-                files.iter().map(|(path, ())| str::from_utf8(path).unwrap()).collect();
-            paths.join(" ")
-        };
+        let repository = Repository::new(hash);
         let commit = |parent: &str, changes: &str| {
-            client.commit("main", &format!("from {parent}\n{changes}"))
+            repository.commit("main", &format!("from {parent}\n{changes}"))
         };
+        let first = repository.commit("main", &(file("d/old", 1) + &file("gone", 1)));
+        let base = commit(&first, "D gone\n");
+        let update = |new: &str| found(&repository, Some(&base), new, Some(&base));
+        let create = |new: &str, head: &str| found(&repository, None, new, Some(head));
 
         let added = commit(&base, &(file("a/b/new", 1) + &file("large", 50)));
-        let later = commit(&added, "R old renamed\n");
-        assert_eq!(found(&later, &[&base]), "a/b/new");
-        assert_eq!(found(&added, &[]), "a/b/new", "the pack has the old file again");
-        assert_eq!(found(&commit(&added, "D a\n"), &[&base]), "", "only an older commit has it");
-        assert_eq!(found(&commit(&base, &file("gone", 1)), &[&base]), "gone");
-        assert_eq!(found(&commit(&added, &file("exempt", 1)), &[&base]), "");
+        assert_eq!(update(&commit(&added, "R d/old renamed\n")), "a/b/new");
+        assert_eq!(update(&commit(&added, "D a\n")), "", "only an older commit has it");
+        assert_eq!(update(&commit(&base, &file("gone", 1))), "gone");
+        assert_eq!(update(&first), "gone", "the ref moves back");
         let tag = format!("object {added}\ntype commit\ntag v\ntagger a <a@b> 1 +0000\n\nv\n");
-        assert_eq!(found(&client.git("mktag", &tag), &[&base]), "a/b/new");
+        assert_eq!(create(&repository.git("mktag", &tag), &base), "a/b/new");
+        assert_eq!(create(&first, &base), "gone");
+        assert_eq!(found(&repository, None, &base, None), "d/old", "the first push");
+        assert_eq!(found(&repository, Some(&base), &added, Some(&added)), "", "catches up");
+
+        let exempt = commit(&added, &file("exempt", 1));
+        assert_eq!(update(&exempt), "");
+        assert_eq!(create(&first, &exempt), "", "the default branch exempts older commits");
+        assert_eq!(found(&repository, Some(&exempt), &first, Some(&exempt)), "gone");
     }
+}
+
+#[test]
+fn repeated_subtrees_are_read_once() {
+    let repository = Repository::new(HashKind::Sha1);
+    let commit = repository.commit("main", &file("file", 1));
+    let mut tree = repository.git(&format!("rev-parse {commit}^{{tree}}"), "");
+    for _ in 0..40 {
+        tree = repository.git("mktree", &format!("40000 tree {tree}\ta\n40000 tree {tree}\tb\n"));
+    }
+    let text = format!("tree {tree}\nauthor a <a@b> 1 +0000\ncommitter a <a@b> 1 +0000\n\n");
+    let tip = repository.git("hash-object -w -t commit --stdin", &text);
+    assert_eq!(found(&repository, None, &tip, None), "a/".repeat(40) + "file");
 }

@@ -17,8 +17,7 @@ use super::DATABASE_DOWN_MESSAGE;
 const OPT_OUT: &str = "external-lfs";
 const MAX_NAMED_PATHS: usize = 3;
 
-/// Refuses the whole push, because any accepted ref would install the pack, after which the
-/// pointers are no longer new.
+/// Refuses the whole push, because a pointer that several new tips share is reported only once.
 pub(super) async fn check(
     db: &Database,
     id: RepositoryId,

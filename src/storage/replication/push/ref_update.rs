@@ -41,6 +41,7 @@ struct ServerPush<'a> {
     commands: Vec<RefCommand>,
     atomic: bool,
     pack: Option<ByteStream>,
+    checks: PackChecks,
 }
 
 /// Updates refs, checking each old value. With `atomic`, updates all or none. Continues if the
@@ -53,7 +54,7 @@ pub async fn update_refs(
     atomic: bool,
 ) -> Result<RefUpdateResults, RefUpdateError> {
     let snapshot = read_snapshot(coordinator, permit.id()).await?;
-    let push = ServerPush { actor, commands, atomic, pack: None };
+    let push = ServerPush { actor, commands, atomic, pack: None, checks: PackChecks::LfsPointers };
     push_commands(coordinator, &snapshot, push).await
 }
 
@@ -67,7 +68,7 @@ pub async fn update_refs_with_pack(
     pack: Option<ByteStream>,
 ) -> Result<(), RefUpdateError> {
     let snapshot = read_snapshot(coordinator, permit.id()).await?;
-    let push = ServerPush { actor, commands, atomic: true, pack };
+    let push = ServerPush { actor, commands, atomic: true, pack, checks: PackChecks::Lenient };
     require_all(push_commands(coordinator, &snapshot, push).await?)
 }
 
@@ -114,7 +115,8 @@ pub async fn populate(
         route_leases::wait_for_outdated(&coordinator.database, permit.id()).await;
         return Ok(());
     }
-    let push = ServerPush { actor, commands, atomic: true, pack: Some(pack) };
+    let push =
+        ServerPush { actor, commands, atomic: true, pack: Some(pack), checks: PackChecks::Lenient };
     require_all(push_commands(coordinator, &snapshot, push).await?)
 }
 
@@ -164,7 +166,13 @@ pub async fn set_head(
         let current = authoritative_listing(coordinator, &snapshot).await?;
         let name = RefName(HEAD.to_vec());
         let command = RefCommand { name, old: Some(current.head), new: Some(new.clone()) };
-        let push = ServerPush { actor, commands: vec![command], atomic: true, pack: None };
+        let push = ServerPush {
+            actor,
+            commands: vec![command],
+            atomic: true,
+            pack: None,
+            checks: PackChecks::Lenient,
+        };
         match push_commands(coordinator, &snapshot, push).await?.pop() {
             Some((_, Some(rejection))) => reason = rejection,
             Some((_, None)) | None => return Ok(()),
@@ -203,7 +211,7 @@ async fn push_commands(
     snapshot: &PushSnapshot,
     push: ServerPush<'_>,
 ) -> Result<RefUpdateResults, RefUpdateError> {
-    let ServerPush { actor, commands, atomic, pack } = push;
+    let ServerPush { actor, commands, atomic, pack, checks } = push;
     let started = Instant::now();
     if let Err(refusal) = check_writable(coordinator, snapshot, Actor::Server) {
         return drain_and_reject(pack, RefUpdateError::Push(refusal.reason)).await;
@@ -226,7 +234,6 @@ async fn push_commands(
         ..ReceivePackRequest::default()
     };
     let client = Client::new(actor, Client::default().address);
-    let checks = PackChecks::Lenient;
     let whole_pack = pack.is_none().then(bytes::Bytes::new);
     let commands = &request.commands;
     let begun =

@@ -117,9 +117,11 @@ pub(super) struct StagedReplicas {
 /// How replicas check the objects of a pack.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum PackChecks {
-    /// With `git fsck` and the size limits, as for a client's push.
+    /// With `git fsck`, the size limits and a search for new LFS pointers, as for a client's push.
     Strict,
-    /// With neither, as for an import.
+    /// With only the search, as for an operator's ref update, which has no pack.
+    LfsPointers,
+    /// With none of them, as for an import.
     Lenient,
 }
 
@@ -181,6 +183,10 @@ impl PackUpload {
         let commands = commands.to_vec();
         let mut request = match checks {
             PackChecks::Strict => checked_request(&coordinator.settings, client, commands),
+            PackChecks::LfsPointers => IngestRequest {
+                finds_lfs_pointers: coordinator.settings.checks_lfs_pointers,
+                ..unchecked_request(client, commands)
+            },
             PackChecks::Lenient => unchecked_request(client, commands),
         };
         let needed = quorum(snapshot.repository.voter_count) as usize;

@@ -18,7 +18,7 @@ use trued_pack::{MAX_PUSH_BYTES, Push, Update};
 use trued_runtime::memory::{self, MemoryBudget};
 
 use super::ancestry;
-use super::commands::{is_branch, new_object};
+use super::commands::{is_branch, new_object, tip_changes};
 use crate::disk;
 use crate::pack_checker::{AcceptedPush, PackChecker, PushQuestions};
 use crate::ref_cache::{RefCache, RefSource, Reread};
@@ -88,7 +88,8 @@ pub(super) struct FastPath {
     space: Arc<SpaceTracker>,
     meter: Arc<UsageMeter>,
     commands: Vec<RefCommand>,
-    questions: PushQuestions,
+    pairs: Vec<(String, String)>,
+    finds_lfs_pointers: bool,
     limits: IngestLimits,
 }
 
@@ -116,10 +117,8 @@ impl FastPath {
             space: Arc::clone(&store.space),
             meter: UsageMeter::current().unwrap_or_default(),
             commands: request.commands.clone(),
-            questions: PushQuestions {
-                pairs: ancestry::pairs(&request.moves),
-                finds_lfs_pointers: request.finds_lfs_pointers,
-            },
+            pairs: ancestry::pairs(&request.moves),
+            finds_lfs_pointers: request.finds_lfs_pointers,
             limits: request.limits,
         })
     }
@@ -135,9 +134,8 @@ impl FastPath {
         let sets_objects = self.commands.iter().any(|command| new_object(command).is_some());
         let AcceptedPush { pack: new, ancestors, lfs_pointers } =
             if sets_objects || !pack.bytes.is_empty() {
-                let push = self.describe(source)?;
+                let (push, questions) = self.describe(source)?;
                 let repository = &source.repository;
-                let questions = self.questions.clone();
                 self.checker.accept(
                     repository,
                     source.format,
@@ -171,18 +169,23 @@ impl FastPath {
         })
     }
 
-    fn describe(&self, source: &RefSource) -> Option<Push> {
+    fn describe(&self, source: &RefSource) -> Option<(Push, PushQuestions)> {
         let view = self.refs.load(source, Reread::IfExpired).ok()?;
         let refs = view.select(&RefSelection::for_commands(&self.commands)).ok()??;
         // A push may merge another branch, or start from one.
         let others: BTreeSet<&str> = view.loose_branch_tips().take(MAX_OTHER_TIPS).collect();
-        Some(Push {
+        let push = Push {
             updates: self.updates(&refs),
             tips: refs.tips(),
             other_tips: others.into_iter().map(str::to_owned).collect(),
             max_object_size: self.limits.max_object_size.as_u64(),
             max_inflated_size: self.limits.max_inflated_size.as_u64(),
-        })
+        };
+        let questions = PushQuestions {
+            pairs: self.pairs.clone(),
+            tip_changes: self.finds_lfs_pointers.then(|| tip_changes(&self.commands, &refs)),
+        };
+        Some((push, questions))
     }
 
     fn updates(&self, refs: &RefSnapshot) -> Vec<Update> {

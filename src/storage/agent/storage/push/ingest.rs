@@ -21,8 +21,9 @@ use trued_git::pack::PackHeader;
 use trued_model::ByteSize;
 use trued_model::id::RepositoryId;
 use trued_model::wire::RpcError;
-use trued_model::wire::push::{IngestRequest, IngestResult, LfsPointer};
+use trued_model::wire::push::{IngestRequest, IngestResult, LfsPointer, RefSelection};
 
+use super::commands::tip_changes;
 use super::fast_path::{FastPath, MAX_COMMANDS, PackStart, StagedPack};
 use super::staged::{CheckedValues, StagedObjects, upload_error};
 use super::{ancestry, connectivity};
@@ -84,7 +85,7 @@ pub async fn ingest(
         staged.discard().await?;
     }
     let ancestry = ancestry::check(store, &staged, &request.moves, &[], work).await;
-    let lfs_pointers = find_lfs_pointers(store, &staged, request).await.unwrap_or_default();
+    let lfs_pointers = find_lfs_pointers(store, id, &staged, request).await.unwrap_or_default();
     let sizes = staged.measure().await?;
     let result = IngestResult {
         bytes: staged.bytes,
@@ -100,16 +101,25 @@ pub async fn ingest(
 /// Returns `None` if nothing was searched, which does not fail the push.
 async fn find_lfs_pointers(
     store: &ReplicaStore,
+    id: RepositoryId,
     staged: &StagedObjects,
     request: &IngestRequest,
 ) -> Option<Vec<LfsPointer>> {
-    let objects = staged.objects.clone().filter(|_| request.finds_lfs_pointers)?;
-    let tips = staged.checked.0.keys().take(MAX_COMMANDS).cloned().collect();
+    if !request.finds_lfs_pointers {
+        return None;
+    }
+    let commands: Vec<_> = request.commands.iter().take(MAX_COMMANDS).cloned().collect();
+    let objects = staged.objects.clone();
     let checker = Arc::clone(&store.pack_checker);
+    let refs = Arc::clone(&store.refs);
     let repository = staged.repository.clone();
-    let format = staged.format;
+    let source = RefSource { id, repository, format: staged.format, key: store.key.clone() };
     let meter = UsageMeter::current().unwrap_or_default();
-    let find = move || Ok(checker.lfs_pointers(&repository, format, objects, tips, &meter));
+    let find = move || {
+        let (_, refs) = refs.select(&source, &RefSelection::any())?;
+        let changes = tip_changes(&commands, &refs);
+        Ok(checker.lfs_pointers(&source.repository, source.format, objects, changes, &meter))
+    };
     disk::blocking(find).await.ok()?
 }
 
