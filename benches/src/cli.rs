@@ -17,7 +17,7 @@ pub fn main() -> ExitCode {
     trued_cli::execute(arguments, async |Arguments { global, benchmark }| {
         let level = global.log_level.unwrap_or(tracing::Level::WARN);
         telemetry::init(global.log_format.into(), level, telemetry::EventOutput::Log, None)?;
-        let exit = Box::pin(commands::run(&global, benchmark)).await?;
+        let exit = commands::run(&global, benchmark).await?;
         output::check_written()?;
         Ok(exit)
     })

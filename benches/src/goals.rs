@@ -103,7 +103,7 @@ async fn scan_batch(db: &Database, source: &GoalEvaluator, goals: &[Goal]) -> an
     let batch = background_scan::start_batch(db, size, Duration::ZERO).await?;
     let batch = batch.context("no batch is due")?;
     let goals: Vec<_> = goals.iter().collect();
-    let checked = Box::pin(check_batch(db, source, &goals, &[], batch)).await?;
+    let checked = check_batch(db, source, &goals, &[], batch).await?;
     background_scan::finish_batch(db, batch).await?;
     Ok(checked.added)
 }

@@ -157,7 +157,7 @@ impl Fleet {
         let mut request = ApplyRequest::new(source, base, "test".into());
         request.dry_run = true;
         let operator = Operator { name: "olga".into(), role };
-        Box::pin(apply(&self.admin, operator, request)).await
+        apply(&self.admin, operator, request).await
     }
 }
 

@@ -142,8 +142,8 @@ async fn connection(
     let _ = server.set_nodelay(true);
     match keys {
         Some(keys) if mode != ProxyMode::All => {
-            if let Some((caller, agent)) = Box::pin(keys.intercept(caller, server)).await {
-                Box::pin(relay(caller, agent, false, mode_rx, pushes)).await;
+            if let Some((caller, agent)) = keys.intercept(caller, server).await {
+                relay(caller, agent, false, mode_rx, pushes).await;
             }
         }
         _ => relay(caller, server, keys.is_some(), mode_rx, pushes).await,

@@ -125,7 +125,7 @@ impl Database {
                 Pools::Postgres(server) => pool_monitor::run(server, stop.clone()).await,
             }
         };
-        let probe = Box::pin(backpressure::run_probes(self, &settings, &stop));
+        let probe = backpressure::run_probes(self, &settings, &stop);
         tokio::join!(maintain, probe, backpressure::run(self, &settings, &stop));
     }
 

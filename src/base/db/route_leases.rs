@@ -192,7 +192,7 @@ async fn wait_with<F: Future<Output = Result<Duration>>>(read_remaining: impl Fn
     };
 
     // A timeout is not a failure: by then, every lease that predates the change has expired.
-    let _ = tokio::time::timeout(MAX_WAIT, Box::pin(wait)).await;
+    let _ = tokio::time::timeout(MAX_WAIT, wait).await;
 }
 
 /// Deletes leases that expired over a minute (60000 ms) ago, or that expire over a minute from now

@@ -33,7 +33,7 @@ impl RedisCache {
             return;
         }
         // The notification transport reports the outage.
-        let connected = Box::pin(self.transport.connect(Some(TIMEOUT))).await;
+        let connected = self.transport.connect(Some(TIMEOUT)).await;
         *self.connection.lock() = connected.ok();
     }
 

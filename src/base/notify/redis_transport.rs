@@ -117,7 +117,7 @@ impl RedisTransport {
         let mut pause = Duration::ZERO;
         let mut ticker = Ticker::immediate(&stop);
         while ticker.tick(pause).await {
-            let session = Box::pin(self.send_until_error(&mut failures));
+            let session = self.send_until_error(&mut failures);
             let Some(error) = stop.run_until_cancelled(session).await else { return };
             if self.send_buffer.mark_down(&error.to_string()) {
                 tracing::warn!(
@@ -186,7 +186,7 @@ impl RedisTransport {
         let mut pause = Duration::ZERO;
         let mut ticker = Ticker::immediate(&stop);
         while ticker.tick(pause).await {
-            let session = Box::pin(self.pop_until_error(&notifications, &mut failures));
+            let session = self.pop_until_error(&notifications, &mut failures);
             let Some(error) = stop.run_until_cancelled(session).await else { return };
             tracing::debug!(%error, "cannot receive notifications from other processes");
             pause = self.count_failure(&mut failures);
@@ -240,7 +240,7 @@ impl RedisTransport {
         let mut pause = Duration::ZERO;
         let mut ticker = Ticker::immediate(&stop);
         while ticker.tick(pause).await {
-            let session = Box::pin(self.listen_until_error(&trigger, &mut failures));
+            let session = self.listen_until_error(&trigger, &mut failures);
             let Some(error) = stop.run_until_cancelled(session).await else { return };
             tracing::debug!(%error, "cannot receive triggers from other processes");
             pause = self.count_failure(&mut failures);

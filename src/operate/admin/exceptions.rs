@@ -97,7 +97,7 @@ pub async fn add(
     let bounds = Bounds::of(kind);
     check_role(&operator, bounds.role)?;
     let reason = reason(&request.reason)?;
-    let effect = Box::pin(effects::validate(admin, request.effect)).await?;
+    let effect = effects::validate(admin, request.effect).await?;
     let definitions = admin.definitions.refresh().await?;
 
     let now = admin.db.now().await?;

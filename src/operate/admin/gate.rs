@@ -14,7 +14,7 @@ pub(crate) async fn permit(
     write: Write,
     id: RepositoryId,
 ) -> Result<Permit, AdminError> {
-    Ok(Box::pin(write_gate::permit(&admin.db, write, actor.into(), id)).await??)
+    Ok(write_gate::permit(&admin.db, write, actor.into(), id).await??)
 }
 
 /// Decides a write that gives `name` to the repository `existing`, or to a new one.
@@ -25,7 +25,7 @@ pub(crate) async fn permit_name(
     name: &str,
     existing: Option<RepositoryId>,
 ) -> Result<Permit<String>, AdminError> {
-    Ok(Box::pin(write_gate::permit_name(&admin.db, write, actor.into(), name, existing)).await??)
+    Ok(write_gate::permit_name(&admin.db, write, actor.into(), name, existing).await??)
 }
 
 /// Decides a [`Write::Configure`] of any number of repositories.

@@ -52,7 +52,7 @@ impl RecoveredPolicy {
 
         let reason = format!("recovered from the description of fleet {}", self.fleet);
         let author = Author { actor, reason: &reason };
-        let stored = Box::pin(trued_revisions::store_recovered(db, &policy.files, author)).await;
+        let stored = trued_revisions::store_recovered(db, &policy.files, author).await;
         stored.map_err(|error| match error {
             ApplyError::Database(error) => AdminError::from(error),
             other => AdminError::refused(format!("cannot store the recovered files: {other}")),

@@ -37,7 +37,7 @@ where
     let mut printed = String::new();
     loop {
         let started = Instant::now();
-        let obstacle = match Box::pin(check()).await {
+        let obstacle = match check().await {
             Ok(ControlFlow::Break(value)) => return Ok(value),
             Ok(ControlFlow::Continue(obstacle)) => obstacle,
             Err(error) if is_transient(&error) => format_chain(&error),

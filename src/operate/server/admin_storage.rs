@@ -65,7 +65,7 @@ impl AgentStorage {
             lfs: self.lfs.as_ref(),
             access_check: None,
         };
-        Box::pin(self.creator.fork(&self.coordinator, options)).await
+        self.creator.fork(&self.coordinator, options).await
     }
 }
 
@@ -77,7 +77,7 @@ impl Storage for AgentStorage {
     fn responds<'a>(&'a self, fileserver: &'a Fileserver) -> BoxFuture<'a, bool> {
         Box::pin(async move {
             let agent = fileserver.endpoint();
-            let response = Box::pin(self.coordinator.agents.status(&agent, STATUS_TIMEOUT)).await;
+            let response = self.coordinator.agents.status(&agent, STATUS_TIMEOUT).await;
             !matches!(response, Err(CallError::Unreachable { .. } | CallError::TimedOut { .. }))
         })
     }

@@ -98,7 +98,7 @@ impl Startup {
         F: Future<Output = anyhow::Result<T>>,
     {
         loop {
-            match Box::pin(step()).await {
+            match step().await {
                 Err(error) if is_database_outage(&error) => self.report(&format_chain(&error)),
                 result => return result,
             }

@@ -33,7 +33,7 @@ impl ProcessConfig {
                 Role::Controller => self.validate_controller()?,
                 Role::Worker => self.validate_worker()?,
                 Role::Router => self.validate_router()?,
-                Role::Agent => Box::pin(trued_agent::check_fsck(&config.agent.fsck))
+                Role::Agent => trued_agent::check_fsck(&config.agent.fsck)
                     .await
                     .context("checking agent.fsck")
                     .map_err(|error| ServerError::invalid(format_chain(&error)))?,

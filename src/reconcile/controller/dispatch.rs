@@ -126,7 +126,7 @@ pub(super) async fn run(shared: Arc<ControllerContext>, stop: CancellationToken)
         rounds_to_skip = 0;
         let start = Instant::now();
         let span = tracing::debug_span!("dispatch.round");
-        let work = Box::pin(round(&shared, &mut state).instrument(span));
+        let work = round(&shared, &mut state).instrument(span);
         let Some(result) = stop.run_until_cancelled(work).await else { break };
         add(&shared.metrics.rounds, 1);
 
@@ -260,10 +260,10 @@ async fn decide(
     state.rules.add_waiting(shared, &mut selected).await?;
     let selected = state.holds.hold(db, selected).await?;
     let goals = shared.definitions.current();
-    let selected = Box::pin(notifications::defer_unheard(db, &goals, selected)).await?;
+    let selected = notifications::defer_unheard(db, &goals, selected).await?;
     let checked = state.rules.check(shared, &fileservers, selected, Instant::now());
     let CheckedFindings { findings: selected, rule_results, .. } =
-        Box::pin(checked.record(db, &fileservers)).await?;
+        checked.record(db, &fileservers).await?;
     if selected.is_empty() {
         return Ok(RoundStats::default());
     }

@@ -227,7 +227,7 @@ impl Evaluator {
             let run = self.run_once(&goal, class, due, cause, status.as_ref(), &mut lease);
             let elapsed = tokio::select! {
                 () = stop.cancelled() => break,
-                elapsed = Box::pin(run) => elapsed,
+                elapsed = run => elapsed,
                 // The result would be discarded, and the edit may be the fix for a slow query.
                 () = self.edited(&goal), if class != SlotClass::BuiltIn => {
                     previous = PreviousRun::Missed { cause, retry_at: self.shared.now() };

@@ -117,7 +117,7 @@ pub(super) async fn run(
         heartbeats: JoinSet::new(),
         agent_updates: JoinSet::new(),
     };
-    stop.run_until_cancelled(Box::pin(monitor.run_loop())).await;
+    stop.run_until_cancelled(monitor.run_loop()).await;
     monitor.lease.release().await;
 }
 

@@ -88,9 +88,9 @@ impl Simulator {
         let deadline = Instant::now() + SETTLE_TIMEOUT;
         let mut report = SimulationReport::default();
         // The drill is short. It comes first so that a long comparison cannot use up its time.
-        Box::pin(drill::check(self, &change, deadline, &mut report)).await?;
+        drill::check(self, &change, deadline, &mut report).await?;
         if change.may_have_effects() || recovery_hold::awaits_policy(&self.database).await? {
-            Box::pin(self.compare(&mut change, deadline, &mut report)).await?;
+            self.compare(&mut change, deadline, &mut report).await?;
         } else {
             report.windows = report::windows(&[], &change, self.database.now().await?);
         }
@@ -146,15 +146,12 @@ impl Simulator {
         // A sample could miss a small loss, so this reads the live database.
         let fileservers = change.lost_fileservers();
         let mut loss = Loss::default();
-        let counting = Box::pin(async {
+        let counting = async {
             let count = availability::count_loss(&self.database, &fileservers, &mut loss);
             tokio::time::timeout_at(deadline, count).await.ok().transpose()
-        });
-        let (before, after, counted) = tokio::try_join!(
-            Box::pin(before.settle(deadline)),
-            Box::pin(after.settle(deadline)),
-            counting
-        )?;
+        };
+        let (before, after, counted) =
+            tokio::try_join!(before.settle(deadline), after.settle(deadline), counting)?;
         if counted.is_none() {
             let reason = "counting lost and read-only repositories timed out; there may be more";
             report.incomplete.push(reason.to_owned());

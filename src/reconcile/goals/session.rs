@@ -364,11 +364,11 @@ async fn evaluate_in_steps<S: Snapshot>(
     let goal = rows.goal;
     // Boxed to keep the futures of all other evaluations small.
     if goal.kind == GoalKind::Balance {
-        return Box::pin(balance::evaluate(snapshot, now, rows)).await.map(Some);
+        return balance::evaluate(snapshot, now, rows).await.map(Some);
     }
     match &goal.batch {
         Some(batch) if batch.shared => {
-            Box::pin(shared_batch::evaluate(snapshot, batch, now, rows)).await.map(Some)
+            shared_batch::evaluate(snapshot, batch, now, rows).await.map(Some)
         }
         _ => Ok(None),
     }

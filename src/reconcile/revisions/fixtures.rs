@@ -29,8 +29,7 @@ impl Proposal {
         let deadline = Instant::now() + TIMEOUT;
         for (goal, text, is_builtin) in self.fixtures(supplied) {
             let name = &goal.name;
-            let Ok(result) = timeout_at(deadline, Box::pin(run(&goal, text, is_builtin))).await
-            else {
+            let Ok(result) = timeout_at(deadline, run(&goal, text, is_builtin)).await else {
                 let message = format!("the fixture of {name} ran out of time");
                 return self.review.add_risk(RiskKind::Incomplete, message);
             };

@@ -76,7 +76,7 @@ pub(crate) async fn add_preview(
         }
         rows
     };
-    let (outcome, rows) = tokio::join!(Box::pin(evaluator.evaluate(&bounded, sender)), collect);
+    let (outcome, rows) = tokio::join!(evaluator.evaluate(&bounded, sender), collect);
     let summary = match outcome {
         Ok(summary) => summary,
         Err(error) => {

@@ -104,8 +104,8 @@ async fn check_goals(
             review.errors.push(goal.format_error(0, message));
             break;
         }
-        if Box::pin(validate(review, db, evaluator, proposed, goal)).await? && is_changed {
-            Box::pin(add_preview(review, db, evaluator, proposed, goal, time_left)).await?;
+        if validate(review, db, evaluator, proposed, goal).await? && is_changed {
+            add_preview(review, db, evaluator, proposed, goal, time_left).await?;
         }
     }
     Ok(())

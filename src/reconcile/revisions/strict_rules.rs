@@ -53,11 +53,11 @@ pub(crate) async fn check(
             continue;
         }
         if let Some(old) = old {
-            Box::pin(check_weakened(review, db, evaluator, old, new, servers.len())).await?;
+            check_weakened(review, db, evaluator, old, new, servers.len()).await?;
         }
         if let Some(new) = new {
             let factor = proposed.policy.replication.default;
-            Box::pin(check_creations(review, evaluator, new, factor, &servers)).await;
+            check_creations(review, evaluator, new, factor, &servers).await;
         }
     }
     Ok(())

@@ -113,7 +113,7 @@ impl BackupStoreMonitor {
         }
         let Some(identity) = self.identify().await? else { return Ok(false) };
         // One unreadable chain is no outage of the store.
-        if let Err(error) = Box::pin(self.sample_chains(&identity)).await {
+        if let Err(error) = self.sample_chains(&identity).await {
             tracing::warn!(%error, "cannot look for a chain in the backup store");
         }
         if identity.backed_up_at >= Some(identity.marker)

@@ -32,7 +32,7 @@ impl Worker {
         let mut after = RepositoryId(0);
         let mut ticker = Ticker::delayed(stop);
         while ticker.tick(self.rng.jitter(unfinished::IDLE_TIMEOUT)).await {
-            if let Err(error) = Box::pin(self.expire_page(&mut after)).await {
+            if let Err(error) = self.expire_page(&mut after).await {
                 tracing::debug!(?error, "cannot expire interrupted creations");
             }
         }
@@ -67,7 +67,7 @@ impl Worker {
             return Ok(false);
         }
         let Some(monitor) = BackupStoreMonitor::of(self) else { return Ok(true) };
-        if Box::pin(monitor.identify()).await.is_err() {
+        if monitor.identify().await.is_err() {
             return Ok(true);
         }
         let keys = self.recovery_keys.clone();

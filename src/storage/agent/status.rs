@@ -187,7 +187,7 @@ impl StatusMonitor {
         let mut ticker = Ticker::immediate(&cancel);
         while ticker.tick(SELF_TEST_INTERVAL).await {
             let test = tokio::time::timeout(SELF_TEST_TIMEOUT, self_test(&store, &cancel));
-            let tested = cancel.run_until_cancelled(Box::pin(test)).await;
+            let tested = cancel.run_until_cancelled(test).await;
             // A test that shutdown interrupted says nothing about the disk.
             let Some(tested) = tested.filter(|_| !cancel.is_cancelled()) else { return };
             let result = tested.unwrap_or_else(|_| {

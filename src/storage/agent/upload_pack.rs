@@ -319,7 +319,7 @@ impl ReadServer {
         if options.service == ReadService::Content
             && let GitReadRequest::Service { request, encoding } = request
         {
-            return Box::pin(self.parse_query(id, options, request, encoding)).await;
+            return self.parse_query(id, options, request, encoding).await;
         }
 
         // This also sanitizes the replica's configuration before git reads it.

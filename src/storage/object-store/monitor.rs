@@ -38,7 +38,7 @@ impl Store {
         let mut ticker = Ticker::immediate(stop);
         while ticker.tick(PROBE_INTERVAL).await {
             let had_problem = self.problem().is_some();
-            stop.run_until_cancelled(Box::pin(self.probe())).await;
+            stop.run_until_cancelled(self.probe()).await;
             match self.problem() {
                 Some(error) if !had_problem => {
                     tracing::warn!(store = %self.url, error, "the store is unavailable");
@@ -48,7 +48,7 @@ impl Store {
             }
 
             if self.problem().is_none() {
-                let check = Box::pin(timeout(PROBE_TIMEOUT, check_content()));
+                let check = timeout(PROBE_TIMEOUT, check_content());
                 let Some(checked) = stop.run_until_cancelled(check).await else { return };
                 *self.health.content_problem.lock() =
                     checked.unwrap_or_else(|_| Err(self.hang_reason())).err();

@@ -89,7 +89,7 @@ impl ReadRouter {
         for _ in 0..MAX_READS {
             let body = Some(ReplayableBody::complete(request.clone()));
             let begin = self.begin(Arc::clone(&route), &resolve_route, context, &options, body);
-            let StartedRead { head, rest, .. } = Box::pin(begin).await?;
+            let StartedRead { head, rest, .. } = begin.await?;
             let rest: ByteStream = match rest {
                 Remainder::Complete => stream::empty().boxed(),
                 Remainder::Failed(failure) => return reply_to_failure(&route, failure, account),

@@ -287,7 +287,7 @@ impl ReadRouter {
         loop {
             read.may_recover = false;
             let current = if route.is_fallback {
-                Box::pin(self.find_current(&route, &context.client)).await.map(Arc::new)
+                self.find_current(&route, &context.client).await.map(Arc::new)
             } else {
                 Some(Arc::clone(&route))
             };

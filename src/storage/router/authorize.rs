@@ -211,7 +211,7 @@ impl Authorizer {
         address: IpAddr,
     ) -> AuthDecision {
         if let Some(identity) = ssh_identity(credentials) {
-            return Box::pin(self.authorize_ssh(access, target, identity, address)).await;
+            return self.authorize_ssh(access, target, identity, address).await;
         }
         match self.verify_signed(credentials, address).await {
             Some(Ok(identity)) => return self.authorize_signed(access, target.name, identity),
@@ -299,10 +299,10 @@ impl Authorizer {
             }
             CredentialReference::Ssh(identity) => {
                 let identity = Arc::new(identity.clone());
-                Box::pin(self.authorize_ssh(access, target, &identity, address)).await
+                self.authorize_ssh(access, target, &identity, address).await
             }
             CredentialReference::SignedToken(signed) => {
-                Box::pin(self.authorize_signed_reference(target.name, signed)).await
+                self.authorize_signed_reference(target.name, signed).await
             }
         }
     }

@@ -103,11 +103,11 @@ async fn handle(
 
     if api::serves(uri.path()) {
         let request = Request::from_parts(parts, body);
-        return Box::pin(api::handle(&frontend, address.network(), connection, request)).await;
+        return api::handle(&frontend, address.network(), connection, request).await;
     }
     if let Some(target) = lfs::parse_path(uri.path()) {
         let served = lfs::handle(&frontend, target, address.network(), connection, &parts, body);
-        return Box::pin(served).await;
+        return served.await;
     }
 
     let Some(target) = GitRequestTarget::parse(uri.path(), uri.query()) else {

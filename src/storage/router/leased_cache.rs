@@ -55,7 +55,7 @@ impl LeaseStore {
     pub async fn run(self: Arc<Self>, stop: CancellationToken) {
         let mut ticker = Ticker::immediate(&stop);
         while ticker.tick(REFRESH_INTERVAL).await {
-            stop.run_until_cancelled(Box::pin(self.refresh())).await;
+            stop.run_until_cancelled(self.refresh()).await;
         }
     }
 

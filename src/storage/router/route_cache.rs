@@ -134,7 +134,7 @@ impl RouteCache {
         let Some(fill) = fill.filter(|_| self.is_database_writable()) else {
             return self.resolve(target).await;
         };
-        let found = Box::pin(self.fill_map(target, fill)).await;
+        let found = self.fill_map(target, fill).await;
         found.or_else(|_| self.cached(target, Instant::now()).map(Some))
     }
 

@@ -94,7 +94,7 @@ impl Server {
         if let Some(db) = &self.key_source
             && self.claim_key_refresh()
         {
-            let read = Box::pin(secrets::find(db, Secret::SshHostKey));
+            let read = secrets::find(db, Secret::SshHostKey);
             if let Ok(Ok(Some(seed))) = tokio::time::timeout(HOST_KEY_TIMEOUT, read).await {
                 *self.config.lock() = Arc::new(config(HostKeys::from_seed(&seed)));
             }

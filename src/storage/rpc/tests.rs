@@ -459,7 +459,7 @@ async fn slow_pack_source_does_not_time_out() {
     // source's pauses counted, every attempt would time out.
     let upload = async || {
         let pack = chunks(3, Duration::from_millis(120));
-        match Box::pin(send(&agent, 8, pack, Duration::from_millis(100))).await {
+        match send(&agent, 8, pack, Duration::from_millis(100)).await {
             Err(CallError::TimedOut { .. }) => None,
             result => Some(result.unwrap()),
         }
@@ -474,7 +474,7 @@ async fn stalled_pack_upload_times_out() {
     let upload = async || {
         let agent = agent().await;
         let sending = send(&agent, 9, chunks(1000, Duration::ZERO), Duration::from_millis(200));
-        let error = Box::pin(sending).await.unwrap_err();
+        let error = sending.await.unwrap_err();
         assert!(matches!(error, CallError::TimedOut { .. }), "{error}");
         let chunks_read = *agent.observed.chunks_read.lock().unwrap();
         (chunks_read > 0).then_some(chunks_read)

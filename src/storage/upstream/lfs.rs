@@ -109,7 +109,7 @@ impl Upstream {
             }
             Ok(progress.missing)
         };
-        let finished = self.options.cancel.run_until_cancelled(Box::pin(download)).await;
+        let finished = self.options.cancel.run_until_cancelled(download).await;
         finished.context("the download was cancelled")?
     }
 

@@ -14,7 +14,7 @@ async fn assert_no_warning(fleet: &Fleet, recipes: Vec<Recipe>) {
     let admin = &fleet.admin;
     let count = recipes.len();
     let files = recipes.into_iter().map(|recipe| (recipe.path(), recipe.text)).collect();
-    let proposal = Box::pin(review(&admin.db, &admin.source, admin.definitions.current(), files));
+    let proposal = review(&admin.db, &admin.source, admin.definitions.current(), files);
     let Proposal { review, current, proposed, .. } = proposal.await.unwrap();
     let problems = [review.errors, review.warnings].concat();
     assert!(problems.is_empty(), "{problems:#?}");

@@ -97,14 +97,14 @@ pub(crate) async fn replace_all(tx: &mut Tx, goals: &[GoalRegistration]) -> Resu
             tx.query(sql).bind(&removed).execute().await?;
         }
         for goal in &removed.0 {
-            Box::pin(circuit_breakers::delete_for_goal(tx, goal)).await?;
+            circuit_breakers::delete_for_goal(tx, goal).await?;
         }
     }
 
     // Comes last because it locks findings, and a merge locks its goal before its findings.
     changed.extend(removed.0);
     for goal in &changed {
-        Box::pin(mark_changed(tx, goal)).await?;
+        mark_changed(tx, goal).await?;
     }
     Ok(())
 }

@@ -379,7 +379,7 @@ async fn try_commit(
         return Ok(false);
     }
     if !sizes.pack_stats.is_empty() {
-        Box::pin(record_pack_stats(&mut tx, push.repository, sizes)).await?;
+        record_pack_stats(&mut tx, push.repository, sizes).await?;
     }
     tx.commit().await?;
     Ok(true)
@@ -506,7 +506,7 @@ async fn close(
         .await?;
     let Some((has_subscribers, is_batch)) = flags else { return Ok(false) };
     if has_subscribers && state == ClosedState::Committed {
-        Box::pin(webhook_events::repositories::add_batch(tx, push.repository, push.id)).await?;
+        webhook_events::repositories::add_batch(tx, push.repository, push.id).await?;
     }
     if is_batch {
         close_batched(tx, push.repository, state, recovered_by).await?;

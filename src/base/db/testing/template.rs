@@ -23,7 +23,7 @@ impl ScratchDatabase {
         let test = std::env::current_exe().expect("locate the test executable");
         let template = test.with_file_name(template_name(Engine::Sqlite));
         if !template.exists() {
-            Box::pin(build_file(&template)).await?;
+            build_file(&template).await?;
         }
         let directory = tempfile::tempdir().expect("create a directory");
         std::fs::copy(&template, Location::file_in(&directory)).expect("copy the template");
@@ -36,7 +36,7 @@ impl ScratchDatabase {
         let template = template_name(Engine::Postgres);
         let mut connection = scratch::connect(url).await?;
         if !exists(&mut connection, &template).await? {
-            Box::pin(build_on_server(url, &template)).await?;
+            build_on_server(url, &template).await?;
         }
         // Copying files avoids writing every page to the log, but needs two checkpoints. Those are
         // cheap only on a server that does not sync.

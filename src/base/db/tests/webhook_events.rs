@@ -190,8 +190,8 @@ on_each_engine! {
             let push = open(db, id, &on, &[("ann", 1)]).await;
             let new = test_checksum(2);
             let (committed, acknowledged) = tokio::join!(
-                Box::pin(pushes::commit(db, push, &new, &on, ByteSize::ZERO)),
-                Box::pin(deliveries::acknowledge(db, &due[0])),
+                pushes::commit(db, push, &new, &on, ByteSize::ZERO),
+                deliveries::acknowledge(db, &due[0]),
             );
             assert!(committed.unwrap() && acknowledged.is_ok());
         }

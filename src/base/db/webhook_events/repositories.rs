@@ -87,12 +87,12 @@ pub(crate) async fn add_adoption(tx: &mut Tx, repository: RepositoryId) -> Resul
 
 /// Adds events for a repository that the transaction has created or undeleted.
 pub(crate) async fn add_created(tx: &mut Tx, id: RepositoryId, name: &str) -> Result<()> {
-    Box::pin(add_lifecycle(tx, FleetEventKind::RepositoryCreated, id, name, "created")).await
+    add_lifecycle(tx, FleetEventKind::RepositoryCreated, id, name, "created").await
 }
 
 /// Adds events for a repository that the transaction has removed.
 pub(crate) async fn add_removed(tx: &mut Tx, id: RepositoryId, name: &str) -> Result<()> {
-    Box::pin(add_lifecycle(tx, FleetEventKind::RepositoryRemoved, id, name, "removed")).await
+    add_lifecycle(tx, FleetEventKind::RepositoryRemoved, id, name, "removed").await
 }
 
 async fn add_lifecycle(

@@ -45,7 +45,7 @@ pub async fn import(
     body: ByteStream,
 ) -> Result<ImportResult, AdminError> {
     let mut body = UploadBody::new(body);
-    let result = Box::pin(create(admin, &operator, &name, &query, &mut body)).await;
+    let result = create(admin, &operator, &name, &query, &mut body).await;
     body.finish();
     result
 }
@@ -69,8 +69,8 @@ async fn create(
     let factor = repository.replication_factor;
     let fleet = fileservers::all(&admin.db).await?;
     if record.is_some() {
-        Box::pin(recovery::check_parent_is_known(admin, &repository)).await?;
-        Box::pin(recovery::check_locations_are_known(admin, &repository, &fleet)).await?;
+        recovery::check_parent_is_known(admin, &repository).await?;
+        recovery::check_locations_are_known(admin, &repository, &fleet).await?;
     }
     let creation = Creation::new(repository, &*creator.placement, &fleet).await;
     let creation = creation.map_err(|error| cannot_place(name, &error))?;

@@ -85,7 +85,7 @@ pub(super) async fn check_locations_are_known(
         }
 
         let goal = &rule.name;
-        let doubtful = Box::pin(doubtful(admin, rule, repository, &locations, unknown)).await;
+        let doubtful = doubtful(admin, rule, repository, &locations, unknown).await;
         let doubtful = doubtful.map_err(|GoalError { message, .. }| {
             AdminError::refused(format!("the strict rule {goal} cannot be evaluated: {message}"))
         })?;

@@ -50,11 +50,11 @@ pub(crate) async fn notice(admin: &Admin, proposed: Proposed<'_>) -> Result<Stri
         return Ok(clauses.concat());
     }
 
-    let sample = Box::pin(Sample::read(admin, proposed)).await?;
+    let sample = Sample::read(admin, proposed).await?;
     let deadline = Instant::now() + TIMEOUT;
     for rule in &rules {
         let name = &rule.name;
-        match timeout_at(deadline, Box::pin(sample.effects(admin, rule, proposed))).await {
+        match timeout_at(deadline, sample.effects(admin, rule, proposed)).await {
             Ok(Ok(effects)) => {
                 let clause = |effect| format!("; the strict rule {name} {effect}");
                 clauses.extend(effects.into_iter().map(clause));

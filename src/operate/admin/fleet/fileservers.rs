@@ -313,7 +313,7 @@ pub async fn set_intent(
             reason: request.reason.clone(),
             dry_run: request.dry_run,
         };
-        Box::pin(super::labels::change_fileservers(admin, operator.clone(), unlabel)).await?;
+        super::labels::change_fileservers(admin, operator.clone(), unlabel).await?;
     }
 
     let name = fileserver.name;

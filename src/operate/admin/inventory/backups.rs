@@ -37,7 +37,7 @@ impl<'a> Backups<'a> {
 
     /// Returns the repository's record if it is authentic.
     pub(super) async fn record(&self, id: RepositoryId) -> Option<RepositoryRecord> {
-        Box::pin(self.backup(id)?.record()).await.inspect_err(log).ok()?
+        self.backup(id)?.record().await.inspect_err(log).ok()?
     }
 
     /// Returns the versions of the authentic records, with one request for each unseen backup.
@@ -54,7 +54,7 @@ impl<'a> Backups<'a> {
     /// Whether the repository's backup shows a removal.
     pub(super) async fn is_removed(&self, id: RepositoryId) -> bool {
         let Some(backup) = self.backup(id) else { return false };
-        Box::pin(backup.is_removed()).await.inspect_err(log).unwrap_or(false)
+        backup.is_removed().await.inspect_err(log).unwrap_or(false)
     }
 
     fn backup(&self, id: RepositoryId) -> Option<RepositoryBackup> {

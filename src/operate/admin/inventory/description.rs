@@ -135,7 +135,7 @@ impl PolicyRebuild<'_> {
         for ScanTarget { endpoint, .. } in targets {
             let name = &endpoint.name;
             let call = agents.call(calls::GetDescription, endpoint, scope::Fileserver, &Empty);
-            let copy = Box::pin(call).await.map_err(|error| {
+            let copy = call.await.map_err(|error| {
                 AdminError::unavailable(format!("cannot read the policy on {name}: {error}"))
                     .hint("retry; if policy.json is unreadable, delete it from that storage root")
             })?;

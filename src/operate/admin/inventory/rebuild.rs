@@ -90,7 +90,7 @@ pub async fn run(
         allow_unauthenticated: options.allow_unauthenticated,
         dry_run: options.dry_run,
     };
-    let policy_report = Box::pin(policy.start(&targets)).await?;
+    let policy_report = policy.start(&targets).await?;
 
     let report = RebuildReport {
         dry_run: options.dry_run,
@@ -106,7 +106,7 @@ pub async fn run(
         allow_unauthenticated: options.allow_unauthenticated,
         accept_unrecorded: options.accept_unrecorded,
     };
-    let backups = Box::pin(Backups::list(options.backup_store, trust, options.after)).await;
+    let backups = Backups::list(options.backup_store, trust, options.after).await;
     let mut rebuilder =
         Rebuilder::new(&context.db, trust, backups, unscanned, options.after, report);
 

@@ -116,7 +116,7 @@ impl<'a> Rebuilder<'a> {
                 if self.unscanned.may_store(&recorded, disks.len(), row.voter_count) {
                     self.add_incomplete(*id, &row.name);
                 } else {
-                    Box::pin(self.recover_without_refs(row, record)).await?;
+                    self.recover_without_refs(row, record).await?;
                 }
                 continue;
             };
@@ -526,7 +526,7 @@ impl<'a> Rebuilder<'a> {
                         Some(record) => FoundRecord::Usable { record, is_everywhere: false },
                         None => FoundRecord::Absent,
                     };
-                    Box::pin(self.recover_without_refs(&row, record)).await?
+                    self.recover_without_refs(&row, record).await?
                 } else {
                     Some(row.name)
                 };

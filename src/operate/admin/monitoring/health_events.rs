@@ -22,7 +22,7 @@ pub async fn run(admin: Admin, stop: CancellationToken) {
     let mut previous = None;
     let mut ticker = Ticker::delayed(&stop);
     while ticker.tick(INTERVAL).await {
-        let checked = stop.run_until_cancelled(Box::pin(check(&admin, previous.take()))).await;
+        let checked = stop.run_until_cancelled(check(&admin, previous.take())).await;
         match checked {
             Some(Ok(report)) => previous = report,
             Some(Err(error)) => tracing::debug!(%error, "cannot announce the fleet's health"),
@@ -45,7 +45,7 @@ async fn check(
     }
     let backlog = admin.snapshot.backlog(db).await?;
     let all = fileservers::active(db).await?;
-    let status = Box::pin(status::assess(admin, &backlog, &all, None)).await?;
+    let status = status::assess(admin, &backlog, &all, None).await?;
     let report = status.health.clone();
     // Codes that keep changing must not hide a level that lasts.
     if previous.is_some_and(|previous| previous.level == report.level) {

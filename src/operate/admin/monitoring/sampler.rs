@@ -111,7 +111,7 @@ impl MetricsSampler {
     /// Refreshes samples in the background until shutdown.
     pub async fn run_refresh_loop(&self, admin: &Admin) {
         admin.snapshot.start_refreshing();
-        let samples = Box::pin(self.refresh_until_stopped(admin));
+        let samples = self.refresh_until_stopped(admin);
         let counts = admin.snapshot.run_repository_counts(&admin.db, &admin.stopping);
         // Shutdown does not wait for a sample, which a table lock could delay.
         tokio::join!(admin.stopping.run_until_cancelled(samples), counts);
@@ -190,7 +190,7 @@ impl MetricsSampler {
         self.metrics.set_backlog_age(backlog_age);
 
         let db_error = db.health().problem();
-        let assessed = Box::pin(status::assess(admin, &backlog, &all, db_error.as_deref())).await?;
+        let assessed = status::assess(admin, &backlog, &all, db_error.as_deref()).await?;
         self.export_status(&assessed);
 
         let drift = candidates::background_scan::total_drift(db).await?;

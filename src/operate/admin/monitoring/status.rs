@@ -111,7 +111,7 @@ async fn read_all(admin: &Admin, db_error: Option<&str>) -> Result<FleetStatus, 
     let counts = admin.snapshot.backlog(&admin.db).await?;
     let all = fileservers::active(&admin.db).await?;
     let (status, details) =
-        tokio::join!(Box::pin(assess(admin, &counts, &all, db_error)), read_details(admin, &all));
+        tokio::join!(assess(admin, &counts, &all, db_error), read_details(admin, &all));
     let status = status?;
     let Details { traffic, fileservers, mut notes } = details?;
     notes.extend(notes::version_skew(&status.components, &all));

@@ -40,7 +40,7 @@ pub async fn plan(
     sync_files(admin).await;
     let slots = &admin.review_slots;
     let _slot = if before_apply { slots.for_change().await? } else { slots.for_plan().await? };
-    Box::pin(check_evacuation(admin, &scenario)).await?;
+    check_evacuation(admin, &scenario).await?;
     let is_change = source.is_some();
     let mut proposal = review(admin, admin.definitions.refresh().await?, source).await?;
     let mut simulation = None;
@@ -64,7 +64,7 @@ pub(crate) async fn simulate(
     proposal: &mut Proposal,
     fixtures: &BTreeMap<String, String>,
 ) -> Option<SimulationReport> {
-    Box::pin(proposal.run_fixtures(fixtures)).await;
+    proposal.run_fixtures(fixtures).await;
     let current = Arc::clone(&proposal.current);
     let proposed = Arc::clone(&proposal.proposed);
     let simulation = admin.simulator.run(current, Some(proposed), &Scenario::default()).await;
@@ -115,7 +115,7 @@ pub(crate) async fn review(
     let ends_hold = source.is_some() && recovery_hold::awaits_policy(&admin.db).await?;
     let files = operator_files(admin, &current, source).await?;
     let review = trued_revisions::review(&admin.db, &admin.source, current, files);
-    let mut proposal = Box::pin(review).await?;
+    let mut proposal = review.await?;
     if ends_hold {
         let reason = "it releases the repairs that are held since the database was rebuilt";
         proposal.review.admin_reasons.push(reason.to_owned());

@@ -164,7 +164,7 @@ impl StatusSnapshot {
         let mut ticker = Ticker::immediate(stop);
         while ticker.tick(pause).await {
             let started = Instant::now();
-            stop.run_until_cancelled(Box::pin(self.count_repositories(db))).await;
+            stop.run_until_cancelled(self.count_repositories(db)).await;
             pause = MIN_COUNT_PAUSE.max(started.elapsed() * COUNT_PAUSE_FACTOR);
         }
     }

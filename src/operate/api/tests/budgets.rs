@@ -106,7 +106,7 @@ async fn review_warns_of_lowerings_that_no_confirmation_covers() {
     ] {
         let files = [("goals/two-suffice.sql".to_owned(), text)].into();
         let current = admin.definitions.current();
-        let proposal = Box::pin(trued_revisions::review(&admin.db, &admin.source, current, files));
+        let proposal = trued_revisions::review(&admin.db, &admin.source, current, files);
         let review = proposal.await.unwrap().review;
         assert_eq!(review.confirmation, confirmation, "{review:?}");
         assert!(review.warnings.iter().any(|line| line.contains(warning)), "{review:?}");

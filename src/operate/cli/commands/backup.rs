@@ -93,10 +93,8 @@ pub async fn run(global: &GlobalArgs, args: BackupCommand) -> anyhow::Result<Exi
         BackupSubcommand::List { name: None, source, limit } => {
             list::repositories(global, &Source::open(global, &source).await?, limit).await
         }
-        BackupSubcommand::Restore(args) if args.in_place => {
-            Box::pin(in_place::run(global, &args)).await
-        }
-        BackupSubcommand::Restore(args) => Box::pin(restore::run(global, &args)).await,
+        BackupSubcommand::Restore(args) if args.in_place => in_place::run(global, &args).await,
+        BackupSubcommand::Restore(args) => restore::run(global, &args).await,
     }
 }
 

@@ -58,9 +58,9 @@ pub async fn run(global: &GlobalArgs, args: &ConfigCommand) -> anyhow::Result<Ex
             let mut message =
                 format!("the configuration is valid; it sets {}", format_count(set_count, "key"));
             if *connect && roles != [Role::Agent] {
-                let connected = Box::pin(check_connectivity(&process, roles)).await?;
+                let connected = check_connectivity(&process, roles).await?;
                 let mut results = vec![message, connected];
-                let stores = Box::pin(stores::check_writable(config, roles)).await?;
+                let stores = stores::check_writable(config, roles).await?;
                 results.extend(stores.iter().map(|key| format!("{key} accepts writes")));
                 message = results.join("; ");
             }
@@ -117,7 +117,7 @@ async fn check_connectivity(process: &ProcessConfig, roles: &[Role]) -> anyhow::
 
     let rng = Arc::new(Rng::new(random::seed()?));
     if let Some(redis) = dependencies::redis_transport(config, PLACEHOLDER_FLEET_ID, &rng)? {
-        Box::pin(redis.check_writable()).await.map_err(|problem| {
+        redis.check_writable().await.map_err(|problem| {
             CliError::new(Exit::Unreachable, format!("Redis: {problem}")).hint(
                 "check redis.url; components start without Redis, but repairs begin slightly later",
             )

@@ -163,7 +163,7 @@ pub async fn run(global: &GlobalArgs, args: FileserverCommand) -> anyhow::Result
         FileserverSubcommand::Lost(args) => drain::lost(global, args).await,
         FileserverSubcommand::AcceptEmpty(args) => drain::accept_empty(global, args).await,
         FileserverSubcommand::OkToStop(args) => lease::ok_to_stop(global, args).await,
-        FileserverSubcommand::Roll(args) => Box::pin(roll::run(global, args)).await,
+        FileserverSubcommand::Roll(args) => roll::run(global, args).await,
     }
 }
 

@@ -126,11 +126,11 @@ pub async fn run(global: &GlobalArgs, command: InventoryCommand) -> anyhow::Resu
             new_recovery_key: false,
             log_flags: up::log_flags(global),
         };
-        agents = Box::pin(LocalAgents::start(&layers, &options, &db)).await?;
+        agents = LocalAgents::start(&layers, &options, &db).await?;
     }
 
     // An error is returned only after the agents have stopped.
-    let result = Box::pin(scan(global, &config, &context, &command.subcommand)).await;
+    let result = scan(global, &config, &context, &command.subcommand).await;
     if let Some(agents) = agents {
         agents.stop().await;
     }

@@ -75,7 +75,7 @@ pub async fn run(global: &GlobalArgs, args: UpArgs) -> anyhow::Result<Exit> {
         print_summary(&summary);
         output::line(&next_step(global, &summary.readiness));
     };
-    Box::pin(local::run(config, options, |line| eprintln!("{line}"), on_ready)).await?;
+    local::run(config, options, |line| eprintln!("{line}"), on_ready).await?;
     Ok(Exit::Done)
 }
 

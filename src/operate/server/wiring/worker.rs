@@ -40,7 +40,7 @@ impl ProcessContext {
         shutdown.spawn_once(async move {
             // Attempts claimed earlier would fail and count against their findings.
             wait_until_trusted(&worker.database, &worker.agents, &process).await;
-            Box::pin(worker.run(process.token())).await;
+            worker.run(process.token()).await;
         });
         self.start_heartbeat(shutdown, credentials, backup_store, None);
         Ok(())

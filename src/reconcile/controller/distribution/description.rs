@@ -115,7 +115,7 @@ impl DescriptionDistributor {
             let responses = join_all(agents.iter().map(|agent| {
                 let call =
                     self.agents.call(calls::GetDescription, agent, scope::Fileserver, &Empty);
-                tokio::time::timeout(READ_TIMEOUT, Box::pin(call))
+                tokio::time::timeout(READ_TIMEOUT, call)
             }))
             .await;
             for (agent, response) in agents.iter().zip(responses) {
@@ -131,7 +131,7 @@ impl DescriptionDistributor {
     async fn send(&self, agent: &Endpoint, update: &DescriptionUpdate) -> bool {
         let put = calls::PutDescription;
         let call = self.agents.send_within(put, agent, scope::Fileserver, update, WRITE_TIMEOUT);
-        let Err(error) = Box::pin(call).await else { return true };
+        let Err(error) = call.await else { return true };
         let error = &error as &dyn std::error::Error;
         tracing::warn!(fileserver.name = agent.name, error, "failed to send the fleet description");
         false

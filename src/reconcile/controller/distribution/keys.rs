@@ -92,7 +92,7 @@ impl KeyDistributor {
     }
 
     async fn update_with(&self, client: &AgentClient, agent: &Endpoint, status: &AgentStatus) {
-        let update = Box::pin(self.try_update(client, agent, status));
+        let update = self.try_update(client, agent, status);
         let result = tokio::time::timeout(UPDATE_TIMEOUT, update).await;
         let Err(failure) = result.unwrap_or(Err(UpdateError::TimedOut)) else {
             self.record(agent, None).await;
@@ -157,7 +157,7 @@ async fn fetch_status(
     timeout: Duration,
 ) -> Result<AgentStatus, CallError> {
     // The outer timeout guards against the client exceeding its own.
-    let response = tokio::time::timeout(timeout * 2, Box::pin(client.status(agent, timeout))).await;
+    let response = tokio::time::timeout(timeout * 2, client.status(agent, timeout)).await;
     response.unwrap_or_else(|_| {
         Err(CallError::TimedOut { fileserver: agent.name.clone(), after: timeout })
     })

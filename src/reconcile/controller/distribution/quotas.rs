@@ -42,7 +42,7 @@ impl ExpectedQuotas {
     pub(crate) async fn send(self, agents: AgentClient, agent: Endpoint) {
         let overrides = self.overrides.to_vec();
         let call = agents.send(calls::PutQuotaOverrides, &agent, scope::Fileserver, &overrides);
-        if let Err(error) = Box::pin(call).await {
+        if let Err(error) = call.await {
             let error = &error as &dyn std::error::Error;
             tracing::warn!(fileserver.name = agent.name, error, "failed to send quota overrides");
         }

@@ -37,7 +37,7 @@ pub(crate) fn report(
             }
         }
         let call = agents.send(calls::PutReadiness, &agent, scope::Fileserver, &report);
-        if let Err(error) = Box::pin(call).await {
+        if let Err(error) = call.await {
             let error = &error as &dyn std::error::Error;
             tracing::warn!(fileserver.name = agent.name, error, "failed to report readiness");
         }

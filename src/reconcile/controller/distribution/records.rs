@@ -153,7 +153,7 @@ impl RecordSender<'_> {
 
             let batch: Vec<_> = due.iter().map(|due| due.repository_id).collect();
             let signed = self.sign(&records::load(self.db, &batch).await?)?;
-            let PutRecordsResponse { failed, kept } = Box::pin(self.put(&agent, signed)).await?;
+            let PutRecordsResponse { failed, kept } = self.put(&agent, signed).await?;
             failures += failed.len();
             for id in kept.keys() {
                 if !skipped.insert(fileserver.id, *id) {

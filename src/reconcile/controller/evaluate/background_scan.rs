@@ -50,7 +50,7 @@ pub(crate) async fn run(shared: Arc<ControllerContext>, stop: CancellationToken)
                 continue;
             }
             let start = Instant::now();
-            match lease.run_while_held(Box::pin(scan_if_due(&shared, &mut failing))).await {
+            match lease.run_while_held(scan_if_due(&shared, &mut failing)).await {
                 Some(Ok(true)) => rest = settings.interval / MAX_BATCHES_PER_INTERVAL,
                 Some(Ok(false)) | None => {}
                 Some(Err(error)) => {
@@ -61,7 +61,7 @@ pub(crate) async fn run(shared: Arc<ControllerContext>, stop: CancellationToken)
             rest = rest.max(start.elapsed() * REST_FACTOR);
         }
     };
-    stop.run_until_cancelled(Box::pin(scan)).await;
+    stop.run_until_cancelled(scan).await;
     lease.release().await;
 }
 
@@ -145,7 +145,7 @@ async fn find_missed(
     for goal in goals {
         let Some(mut goal) = goal.outside_candidates(batch.after, batch.until) else { continue };
         goal.timeout = goal.timeout.min(GOAL_TIMEOUT);
-        let violations = match Box::pin(evaluator.collect(&goal, MAX_DRIFT.into())).await {
+        let violations = match evaluator.collect(&goal, MAX_DRIFT.into()).await {
             Ok((violations, _)) => violations,
             Err(error) => {
                 tracing::warn!(goal.name, %error, "a goal failed in the background scan");

@@ -126,7 +126,7 @@ async fn evaluate_in_span(
                 report_failure(shared, &request, started_at, start.elapsed(), &message).await;
             let Some(evaluation) = recorded else { return EvaluationResult::DatabaseDown };
             if let EvaluationError::QueryTimeout { rows, .. } = error {
-                match Box::pin(rows.open_after_timeout(evaluation)).await {
+                match rows.open_after_timeout(evaluation).await {
                     Ok(_) => shared.trigger.dispatch(),
                     Err(error) => {
                         let error = &error as &dyn std::error::Error;

@@ -49,7 +49,7 @@ pub(crate) async fn run(shared: Arc<ControllerContext>, stop: CancellationToken)
     let mut routine_from = [Timestamp::EPOCH; RoutineHistory::ALL.len()];
     let mut ticker = Ticker::delayed(&stop);
     while ticker.tick(shared.rng.jitter(pause)).await {
-        let work = Box::pin(round(&shared, &mut lease, &mut routine_from));
+        let work = round(&shared, &mut lease, &mut routine_from);
         let Some(more) = stop.run_until_cancelled(work).await else { break };
         pause = if more { CATCH_UP_INTERVAL.min(period) } else { period };
         lease.release().await;

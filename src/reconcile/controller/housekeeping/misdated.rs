@@ -27,7 +27,7 @@ pub(crate) async fn run(shared: Arc<ControllerContext>, stop: CancellationToken)
     let mut repeat_at = None;
     while ticker.tick_on(due()).await {
         if let Some(Err(error)) =
-            stop.run_until_cancelled(Box::pin(round(&shared, &mut lease, &mut repeat_at))).await
+            stop.run_until_cancelled(round(&shared, &mut lease, &mut repeat_at)).await
         {
             let error = &error as &dyn std::error::Error;
             tracing::warn!(error, "cannot correct the times that a wrong clock recorded");

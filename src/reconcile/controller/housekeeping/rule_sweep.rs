@@ -37,7 +37,7 @@ const IDLE_INTERVAL: Duration = Duration::from_mins(1);
 /// Sweeps until stopped.
 pub(crate) async fn run(shared: Arc<ControllerContext>, stop: CancellationToken) {
     let mut lease = LeaderLease::new(&shared.database, "rule-sweep", &shared.holder, LEASE_TTL);
-    stop.run_until_cancelled(Box::pin(sweep_forever(&shared, &mut lease))).await;
+    stop.run_until_cancelled(sweep_forever(&shared, &mut lease)).await;
     lease.release().await;
 }
 

@@ -86,9 +86,8 @@ impl ComparisonScheduler {
             if is_audit {
                 quarantine::sync(&db, &agents, id, &target).await;
             }
-            let compare = |since| {
-                Box::pin(inventory::compare(&db, &agents, &keys, id, &target, &start_id, since))
-            };
+            let compare =
+                |since| inventory::compare(&db, &agents, &keys, id, &target, &start_id, since);
             let is_miscounted = is_audit && is_miscounted(&db, id, stored).await;
             let result = match compare(since.filter(|_| !is_miscounted)).await {
                 Err(CompareError::Reverted) => compare(None).await,

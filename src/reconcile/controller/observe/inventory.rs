@@ -112,7 +112,7 @@ pub(crate) async fn compare(
         } else {
             MAX_ID
         };
-        Box::pin(compare_records(db, agents, keys, endpoint, &page.entries)).await?;
+        compare_records(db, agents, keys, endpoint, &page.entries).await?;
         if walk.is_full {
             walk.compare_range(after, through, &page.entries).await?;
         } else {

@@ -32,7 +32,7 @@ pub async fn confirm_sources(
 
 async fn confirm_source(agents: &AgentClient, row: &Fileserver) -> Option<FileserverId> {
     let agent = row.endpoint();
-    let status = Box::pin(agents.status(&agent, CONFIRM_TIMEOUT)).await.ok()?;
+    let status = agents.status(&agent, CONFIRM_TIMEOUT).await.ok()?;
     // An agent may have lost replicas while it was stopped.
     let is_compared = InventoryState::of(row, Some(&status)) == InventoryState::Compared;
     let is_intact = status.self_test_error.is_none() && !root_changed(row, &status);
@@ -58,8 +58,8 @@ async fn accept(
     id: FileserverId,
     name: String,
 ) {
-    let sources = Box::pin(confirm_sources(&shared.database, &agents));
-    match Box::pin(disk_replacement::accept(&shared.database, id, sources)).await {
+    let sources = confirm_sources(&shared.database, &agents);
+    match disk_replacement::accept(&shared.database, id, sources).await {
         Ok(Acceptance::NotRequested) => {}
         Ok(Acceptance::Postponed(replicas)) => tracing::warn!(
             fileserver.name = name,

@@ -59,7 +59,7 @@ impl Preview {
             }
             (subjects, repositories)
         };
-        let both = Box::pin(async { tokio::join!(evaluator.evaluate(&goal, sender), keep) });
+        let both = async { tokio::join!(evaluator.evaluate(&goal, sender), keep) };
         let (summary, (subjects, repositories)) = both.await;
         let summary = summary.map_err(|error| error.message)?;
         Ok(Self { subjects, repositories, rows: summary.rows, is_truncated: summary.truncated })

@@ -272,7 +272,7 @@ impl World {
         self.scratch.set_clock(self.now).await?;
         self.scratch.shift_traffic(jump).await?;
         // A rule can depend on the time.
-        Box::pin(rule_sweep::sweep_all(&self.context)).await?;
+        rule_sweep::sweep_all(&self.context).await?;
         self.evaluate_all().await
     }
 
@@ -351,7 +351,7 @@ impl World {
                 grace: Duration::ZERO,
                 before: None,
             };
-            let result = Box::pin(one_goal::evaluate(&self.context, &candidates, request)).await;
+            let result = one_goal::evaluate(&self.context, &candidates, request).await;
             if !matches!(result, EvaluationResult::Completed) {
                 let status = goals::state(self.database(), &name).await?;
                 let error = status.and_then(|status| status.error).unwrap_or_default();
@@ -380,7 +380,7 @@ impl World {
 
     async fn start_attempts(&mut self) -> trued_db::Result<()> {
         for _ in 0..MAX_ROUNDS_AT_ONCE {
-            let round = Box::pin(dispatch::round(&self.context, &mut self.dispatch)).await?;
+            let round = dispatch::round(&self.context, &mut self.dispatch).await?;
             let has_new_rule_results = self.dispatch.catch_up().await;
             let may_start_more =
                 round.started >= MANY_STARTS || (round.started == 0 && round.deferred > 0);

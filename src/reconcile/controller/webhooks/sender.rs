@@ -69,7 +69,7 @@ impl QueueSender {
                 }
             }
         };
-        stop.run_until_cancelled(Box::pin(futures::future::join(subscribe, deliver))).await;
+        stop.run_until_cancelled(futures::future::join(subscribe, deliver)).await;
         lease.release().await;
     }
 

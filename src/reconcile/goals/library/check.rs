@@ -43,7 +43,7 @@ pub async fn check(
     let columns = evaluator.checked_columns(&goal).await?;
     repairs::check_required_column(&goal, repairs, &columns)?;
     if goal.is_strict && goal.reads("repositories") {
-        Box::pin(evaluator.check_known_columns(&goal)).await?;
+        evaluator.check_known_columns(&goal).await?;
     }
     let plan = evaluator.plan(&goal).await?;
     Ok(CheckedGoal { goal, plan })

@@ -30,7 +30,7 @@ impl GoalEvaluator {
         let goal = Goal { timeout, ..Goal::ad_hoc(path, text, self.engine())? };
         let limit = limit.min(MAX_ROWS);
         let backend = postgres::BackendHandle::default();
-        let query = Box::pin(async {
+        let query = async {
             match &self.database {
                 GoalDatabase::Sqlite(connector) => {
                     sqlite::ad_hoc::query(connector, &goal, limit).await
@@ -39,7 +39,7 @@ impl GoalEvaluator {
                     postgres::ad_hoc::query(connector, &goal, limit, &backend).await
                 }
             }
-        });
+        };
         match with_timeout(&goal, &self.database, timeout, &backend, query).await {
             // No header raises this timeout, so only another query helps.
             Err(error) if error.timed_out => {

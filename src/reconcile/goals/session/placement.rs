@@ -124,7 +124,7 @@ impl GoalEvaluator {
                 }
             }
         };
-        with_timeout(rule, database, timeout, &backend, Box::pin(query)).await
+        with_timeout(rule, database, timeout, &backend, query).await
     }
 }
 

@@ -171,5 +171,5 @@ async fn run_batch(
             }
         }
     };
-    with_timeout(goal, database, limit, backend, Box::pin(query)).await
+    with_timeout(goal, database, limit, backend, query).await
 }

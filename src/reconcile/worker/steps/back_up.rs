@@ -223,5 +223,5 @@ async fn write_point(
     };
     let LfsSource { oids: lfs, live: live_lfs } = lfs;
     let point = NewPoint { parent, now, version, info, refs: &refs, pack, lfs, live_lfs };
-    Ok(Box::pin(backup.write_point(point)).await?)
+    Ok(backup.write_point(point).await?)
 }

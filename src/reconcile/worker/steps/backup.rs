@@ -60,7 +60,7 @@ pub(super) async fn open_if_enabled(
     let monitor = BackupStoreMonitor::of(worker).ok_or_else(|| {
         StepOutcome::failed(format!("set backup.url to {url} on worker {}", worker.name))
     })?;
-    match Box::pin(monitor.identify()).await {
+    match monitor.identify().await {
         Ok(_) => {}
         Err(IdentityError::Database(error)) => return Err(error.into()),
         Err(IdentityError::Backup(BackupError::Store(error))) => {
@@ -80,8 +80,8 @@ pub(super) async fn write_record(
     backup: &RepositoryBackup,
 ) -> Result<(), StepOutcome> {
     for record in records::load(&worker.database, &[backup.id]).await? {
-        Box::pin(super::lost_record::check_store(&worker.database, backup)).await?;
-        Box::pin(backup.write_record(&record)).await?;
+        super::lost_record::check_store(&worker.database, backup).await?;
+        backup.write_record(&record).await?;
     }
     Ok(())
 }

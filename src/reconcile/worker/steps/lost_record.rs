@@ -34,7 +34,7 @@ pub(super) async fn check_reachable(
         .filter_map(|replica| snapshot.reachable_endpoint(replica.fileserver_id).ok())
         .collect();
     for host in record_claims::gather(db, ctx.agents(), id, hosts).await?.unknown {
-        let proof = tokio::time::timeout(PROOF_TIMEOUT, Box::pin(ctx.stored_replica(&host)));
+        let proof = tokio::time::timeout(PROOF_TIMEOUT, ctx.stored_replica(&host));
         let Ok(Ok(Some(replica))) = proof.await else { continue };
         let text = replica.record.unwrap_or_default();
         let identity = RepositoryRecord::signed_identity(ctx.agents().fleet(), id);
@@ -54,7 +54,7 @@ pub(super) async fn check_reachable(
     {
         let keys = ctx.worker.recovery_keys.clone();
         let backup = RepositoryBackup::new(store, keys, ctx.agents().fleet(), id);
-        let check = tokio::time::timeout(PROOF_TIMEOUT, Box::pin(check_store(db, &backup)));
+        let check = tokio::time::timeout(PROOF_TIMEOUT, check_store(db, &backup));
         if let Ok(Err(refusal)) = check.await
             && records::lineages(db, &[id]).await?.is_empty()
         {

@@ -84,7 +84,7 @@ async fn copy(
     if !is_in_sync(source) || is_in_sync(destination) || !serves {
         return Err(StepOutcome::Stale("the replicas or fileservers have changed".into()));
     }
-    Box::pin(super::lost_record::check_reachable(ctx, snapshot)).await?;
+    super::lost_record::check_reachable(ctx, snapshot).await?;
     if !ctx.check_source(snapshot).await? {
         return Err(StepOutcome::Stale(NOT_REMOVED.into()));
     }

@@ -57,7 +57,7 @@ pub(super) async fn run(step: StepContext<'_>) -> StepResult {
     };
     let permit = write_gate::permit(&worker.database, Write::Grow, Actor::Server, id).await??;
     let pull = Pull { worker, mirror: &mirror, permit, control };
-    match Box::pin(pull.run()).await {
+    match pull.run().await {
         Ok(outcome) => {
             mirrors::record_pull(&worker.database, &mirror).await?;
             Ok(outcome)

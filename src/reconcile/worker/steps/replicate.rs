@@ -67,7 +67,7 @@ pub(super) async fn create_replica(
 ) -> StepResult {
     let destination = ctx.destination_id();
     ctx.rules.require_allowed(destination)?;
-    Box::pin(super::lost_record::check_reachable(ctx, snapshot)).await?;
+    super::lost_record::check_reachable(ctx, snapshot).await?;
     abandon_incomplete(ctx, snapshot).await?;
     let db = &ctx.worker.database;
     let source = ctx.attempt.plan.source_id;

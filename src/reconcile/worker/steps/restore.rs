@@ -37,12 +37,12 @@ pub(super) async fn run(step: StepContext<'_>) -> StepResult {
         return Err(StepOutcome::Unavailable("an operator requested an adoption".into()));
     }
 
-    Box::pin(lost_record::check_reachable(&ctx, &snapshot)).await?;
+    lost_record::check_reachable(&ctx, &snapshot).await?;
     let (evidence, rejections) = evidence::gather(&ctx, &snapshot).await?;
     let restore = Restore { ctx: &ctx, snapshot, evidence, rejections };
     match rewind::pending(db, ctx.repository).await? {
-        Some(request) => Box::pin(requested::run(restore, &request)).await,
-        None => Box::pin(restore.without_loss()).await,
+        Some(request) => requested::run(restore, &request).await,
+        None => restore.without_loss().await,
     }
 }
 
@@ -133,7 +133,7 @@ impl Restore<'_> {
         if let Some(backup) = &backup
             && ctx.has_strict_rules()
         {
-            Box::pin(lost_record::check_store(&ctx.worker.database, backup)).await?;
+            lost_record::check_store(&ctx.worker.database, backup).await?;
         }
         Ok(backup)
     }

@@ -57,7 +57,7 @@ async fn trial_restore(
     let (directory, git) = scratch_directory(worker).await?;
     let path = directory.path().join("repository.git");
     let directory = ScratchGuard(Some(directory));
-    let assembled = Box::pin(backup.assemble(&git, point, &path)).await;
+    let assembled = backup.assemble(&git, point, &path).await;
     directory.remove().await;
     match assembled {
         Ok(()) => {}

@@ -111,11 +111,11 @@ pub(crate) async fn answer(
     context: QueryContext<'_>,
     query: &ObjectQuery<Resolved>,
 ) -> Result<Answered, QueryError> {
-    if let Some(answered) = Box::pin(small_file::answer(context, query)).await {
+    if let Some(answered) = small_file::answer(context, query).await {
         return Ok(answered);
     }
     let mut budget = Budget::new(context.account);
-    match Box::pin(dispatch(context, &mut budget, query)).await {
+    match dispatch(context, &mut budget, query).await {
         Ok(Answered { answer, data }) => Ok(Answered { answer, data: budget.attach(data) }),
         Err(Stop::NotFound(missing)) => Ok(Answer::NotFound(missing).into()),
         Err(Stop::TooLarge(message)) => Ok(Answer::TooLarge(message.to_owned()).into()),
@@ -154,7 +154,7 @@ async fn dispatch(
             let parent = parent.as_deref();
             let check =
                 clean_clone::check_edits(context, budget, reader, parent, attribute_files, edits);
-            Box::pin(check).await?;
+            check.await?;
             Ok(Answer::Clean.into())
         }
         ObjectQuery::Directories { commit, paths } => {

@@ -217,7 +217,7 @@ async fn run_git(
     if options.caller != ReadCaller::Direct {
         agent.check_not_stopping()?;
     }
-    Box::pin(agent.reads.serve(id, options, request, guard, process_permit)).await
+    agent.reads.serve(id, options, request, guard, process_permit).await
 }
 
 fn git_response(content_type: &'static str, body: Body) -> Response {

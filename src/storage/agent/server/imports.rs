@@ -114,7 +114,7 @@ pub(super) async fn fork(
     let permit = guards.take_permit();
     Ok(operation::ndjson_stream(&agent.tasks, guards.cancel_token(), move |work| async move {
         let _guards = guards;
-        Box::pin(storage::fork(&store, &request, permit, &work)).await
+        storage::fork(&store, &request, permit, &work).await
     }))
 }
 

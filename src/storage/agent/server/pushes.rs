@@ -115,7 +115,7 @@ async fn stage(
     work: &OperationContext,
 ) -> Result<IngestResult, RpcError> {
     let ingest = storage::ingest(store, id, &receiving.ingest, &receiving.request, pack, work);
-    let result = receiving.record.meter.scope(Box::pin(ingest)).await;
+    let result = receiving.record.meter.scope(ingest).await;
     let (staged, ready) = result.inspect_err(|error| receiving.record.set_error(error))?;
     // A caller that has left may not know the ingest ID, so it cannot discard the objects.
     if work.cancel.is_cancelled() {

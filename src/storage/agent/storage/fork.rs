@@ -79,7 +79,7 @@ pub async fn fork(
         permit,
         base: None,
     };
-    let written = match Box::pin(forker.add_objects(request)).await {
+    let written = match forker.add_objects(request).await {
         Ok(peeled) => {
             let path = staged.clone();
             disk::blocking(move || {
@@ -214,7 +214,7 @@ impl Forker<'_> {
         } else if trunk.tips == self.tips {
             return Ok(trunk.clone());
         }
-        Box::pin(self.source.choose_base(earlier, trunk, self.tips)).await
+        self.source.choose_base(earlier, trunk, self.tips).await
     }
 
     async fn add_base(

@@ -55,7 +55,7 @@ pub async fn salvage(
     let identity = &request.identity;
     let uploaded = backup_packs::open(store, identity.repository, identity.object_format).await?;
     let backup = (!request.backup_refs.is_empty()).then_some(&uploaded);
-    let result = Box::pin(replace_replica(store, sources, backup, request, work)).await;
+    let result = replace_replica(store, sources, backup, request, work).await;
     uploaded.discard().await;
     result
 }
@@ -93,7 +93,7 @@ async fn replace_replica(
         return Err(error);
     }
     let salvaged = Salvaged { store, identity, staging: &staging, refs: &refs, work };
-    let fork = Box::pin(salvaged.with_base()).await;
+    let fork = salvaged.with_base().await;
     if let Some(fork) = fork {
         std::mem::replace(&mut staging, fork).discard().await;
     }

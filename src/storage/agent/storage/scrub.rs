@@ -96,7 +96,7 @@ async fn check_objects(
     let (problem, has_own_indexes) = match SharedFiles::of(store, id, format).await {
         Some(shared) => {
             let fork = ForkScrub { store, shared: &shared, context, format, work };
-            (Box::pin(fork.find_corruption(reuse)).await?, fork.has_own_indexes().await?)
+            (fork.find_corruption(reuse).await?, fork.has_own_indexes().await?)
         }
         None => (find_corruption(context, format, work).await?, true),
     };

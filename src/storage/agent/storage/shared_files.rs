@@ -270,7 +270,7 @@ pub(super) async fn as_phase<T>(
     work: &OperationContext,
     check: impl Future<Output = Result<T, RpcError>>,
 ) -> Result<T, RpcError> {
-    work.wait_for("checking shared files", Box::pin(check)).await.ok_or_else(errors::cancelled)?
+    work.wait_for("checking shared files", check).await.ok_or_else(errors::cancelled)?
 }
 
 /// Call this when a replica appears to be corrupt. Returns whether a shared file is, in which case
@@ -288,6 +288,6 @@ pub(super) async fn diagnose_shared_files(
     id: RepositoryId,
     work: &OperationContext,
 ) -> bool {
-    let check = Box::pin(has_corrupt_shared_file(store, id));
+    let check = has_corrupt_shared_file(store, id);
     work.wait_for("checking shared files", check).await == Some(true)
 }

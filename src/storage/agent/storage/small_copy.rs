@@ -156,7 +156,7 @@ impl SmallCopies {
         let call = Invocation::new(calls::ReadSmallReplica, request.identity.repository, &Empty);
         let peer = PeerClient::new(store, source, &work.cancel);
         // The transfer does the retrying. It also resumes, and needs no support for this call.
-        let fetch = Box::pin(peer.fetch_once(&call, MAX_RESPONSE_BYTES));
+        let fetch = peer.fetch_once(&call, MAX_RESPONSE_BYTES);
         let phase = format!("waiting for {}", peer.name());
         let body = match work.wait_for(&phase, fetch).await.ok_or_else(errors::cancelled)? {
             Ok(body) if body.is_empty() => return Ok(None),

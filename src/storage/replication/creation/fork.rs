@@ -138,7 +138,7 @@ impl RepositoryCreator {
         coordinator: &Arc<PushCoordinator>,
         options: ForkOptions<'_>,
     ) -> Result<Repository, ForkError> {
-        Box::pin(self.run_fork(coordinator, &options)).await
+        self.run_fork(coordinator, &options).await
     }
 
     async fn run_fork(
@@ -180,7 +180,7 @@ impl RepositoryCreator {
         let creation = Creation::new(repository, &*self.placement, &fleet).await;
         let mut creation = creation.map_err(CreateError::from)?;
         if creation.rules.iter().any(|rule| rule.is_strict) {
-            Box::pin(source_record::check(self, options.source, &fleet)).await?;
+            source_record::check(self, options.source, &fleet).await?;
         }
         let chosen = place_first(&creation)?;
 
@@ -211,7 +211,7 @@ impl RepositoryCreator {
             siblings,
             is_spread,
         };
-        let work = self.while_renewing(id, Box::pin(fork.complete(&mut creation, chosen)));
+        let work = self.while_renewing(id, fork.complete(&mut creation, chosen));
         let timed_out = |_| Err(Refusal::held("the fork timed out").into());
         let created = match timeout(forking::TIMEOUT, work).await.unwrap_or_else(timed_out) {
             Ok(created) => created,
@@ -301,8 +301,7 @@ impl PendingFork<'_> {
         let options = self.options;
         let replication_factor = creation.repository.replication_factor;
         let mut writer = ForkWriter::new(self, creation.identity(self.id))?;
-        let mut written =
-            Box::pin(creation.write_replicas(db, self.id, chosen, &mut writer)).await?;
+        let mut written = creation.write_replicas(db, self.id, chosen, &mut writer).await?;
         let replicas = writer.agreeing(&written)?;
         failpoint("fork.written");
         // After the replicas, because the purge of an orphan is what deletes leftover LFS objects.
@@ -316,7 +315,7 @@ impl PendingFork<'_> {
                 fork: self.id,
                 existing: &LfsListing::default(),
             };
-            Box::pin(copy.run(&replicas, creation.fleet)).await?
+            copy.run(&replicas, creation.fleet).await?
         } else {
             CopiedObjects::default()
         };

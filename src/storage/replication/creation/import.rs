@@ -105,7 +105,7 @@ impl RepositoryCreator {
         upload: Upload,
         event: AuditEvent<'_>,
     ) -> Result<Imported, ImportError> {
-        let work = Box::pin(self.write_and_finish(creation, import, upload, event));
+        let work = self.write_and_finish(creation, import, upload, event);
         match self.while_renewing(import.id, work).await {
             Ok(created) => Ok(created),
             Err(error) => Err(self.unless_exists(&import.name, error).await),

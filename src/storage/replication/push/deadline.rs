@@ -61,7 +61,7 @@ impl<'a> QueueDeadline<'a> {
         if Instant::now() >= self.next_check {
             self.next_check = Instant::now() + self.coordinator.settings.lease / CHECKS_PER_LEASE;
             let query = pushes::blockers(&self.coordinator.database, self.id);
-            match timeout_at(self.until, Box::pin(query)).await {
+            match timeout_at(self.until, query).await {
                 Ok(Ok(blockers)) => {
                     let earlier = std::mem::replace(&mut self.ahead, blockers.open_push);
                     if let (Some(old), Some(new)) = (&earlier, &self.ahead)

@@ -111,7 +111,7 @@ pub(crate) async fn run_hook(
     let _memory = coordinator.memory.reserve(client, needed)?;
 
     let request = equivalent_push(refs);
-    let refused = Box::pin(hook.check(fork, &client.user, &request, None)).await?;
+    let refused = hook.check(fork, &client.user, &request, None).await?;
     refused.first_key_value().map_or(Ok(()), |(name, refusal)| {
         Err(Refusal::forbidden(describe_refusal(name, &refusal.reason)).into())
     })

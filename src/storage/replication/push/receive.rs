@@ -280,7 +280,7 @@ async fn screen(
     let mut rejected = findings.into_rejections();
     if let Err(refusal) = snapshot.permit(Write::Grow, Actor::Client) {
         let has_objects = match pack.as_deref_mut() {
-            Some(pack) => Box::pin(discard_objects(coordinator, pack)).await?,
+            Some(pack) => discard_objects(coordinator, pack).await?,
             None => false,
         };
         reject_growth(&refusal, &request.commands, has_objects, &mut rejected);

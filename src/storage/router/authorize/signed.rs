@@ -16,7 +16,7 @@ impl Authorizer {
         if !secret.contains('.') {
             return None;
         }
-        match Box::pin(self.issuers.verify_git(secret, address)).await {
+        match self.issuers.verify_git(secret, address).await {
             Err(TokenError::NotSigned) => None,
             Err(TokenError::UnknownIssuer) if self.forge.is_some() => None,
             Err(error) => {

@@ -210,7 +210,7 @@ impl Authorizer {
     ) -> Result<ClientCredentials, SshAuthError> {
         let Some(forge) = &self.forge else { return Err(unknown) };
         let credentials = ClientCredentials::Ssh(Arc::new(identity));
-        let decision = Box::pin(forge.authenticate(&credentials)).await;
+        let decision = forge.authenticate(&credentials).await;
         match decision {
             AuthDecision::Allowed(_) => Ok(credentials),
             AuthDecision::Unavailable => Err(SshAuthError::Unavailable),

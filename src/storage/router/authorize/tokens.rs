@@ -165,7 +165,7 @@ impl CredentialCache {
                 }
             };
             // Credentials must still work while the database is read-only or slow to write.
-            let _ = timeout(RECORD_USE_TIMEOUT, Box::pin(record)).await;
+            let _ = timeout(RECORD_USE_TIMEOUT, record).await;
         }
         status
     }
@@ -181,7 +181,7 @@ impl CredentialCache {
             return CredentialStatus::Valid(credential);
         }
         if !self.routes.is_database_down() {
-            match timeout(LOOKUP_TIMEOUT, Box::pin(self.refresh(id, address))).await {
+            match timeout(LOOKUP_TIMEOUT, self.refresh(id, address)).await {
                 Ok(Ok(found)) => {
                     return found.map_or(CredentialStatus::Invalid, CredentialStatus::Valid);
                 }

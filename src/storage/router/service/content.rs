@@ -151,7 +151,7 @@ impl ContentSession {
         query: &ContentQuery,
         not_found: &str,
     ) -> Result<ContentReply, ContentError> {
-        let reply = Box::pin(self.ask_replica(query)).await?;
+        let reply = self.ask_replica(query).await?;
         let missing = match &reply.answer {
             Answer::NotFound(Missing::Name | Missing::Path) => not_found,
             Answer::NotFound(Missing::MergeBase) => "No common ancestor between the commits",
@@ -172,7 +172,7 @@ impl ContentSession {
             Ok(context) => {
                 let resolve = || route_cache.resolve(target);
                 let hidden = &settings.hide_refs;
-                Box::pin(reads.query(route, resolve, &context, hidden, query, &self.account)).await
+                reads.query(route, resolve, &context, hidden, query, &self.account).await
             }
             Err(error) => Err(ContentReadError::Read(error)),
         };
@@ -218,7 +218,7 @@ impl ContentSession {
     }
 
     async fn resolve(&self) -> Result<Option<Arc<Route>>, ContentError> {
-        let found = Box::pin(self.dispatcher.route_cache.resolve(&self.context.target)).await;
+        let found = self.dispatcher.route_cache.resolve(&self.context.target).await;
         found.map_err(|_| ContentError::unavailable(LOOKUP_FAILED_MESSAGE))
     }
 }

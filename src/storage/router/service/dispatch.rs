@@ -49,7 +49,7 @@ impl Dispatcher {
         match (route, call) {
             (Ok(route), GitCall::Lfs(request)) => {
                 let is_read = request.call.access() == Access::Read;
-                let response = Box::pin(self.serve_lfs(&context, route, request)).await?;
+                let response = self.serve_lfs(&context, route, request).await?;
                 let kind = if is_read { RequestKind::Read } else { RequestKind::Push };
                 self.metrics.tally.count_uncharted(kind);
                 Ok(response)
@@ -78,7 +78,7 @@ impl Dispatcher {
                 super::push::advertise_first_push(&context)
             }
             (Ok(None), GitCall::Push(body)) if self.settings.auto_create => {
-                Box::pin(self.first_push(&context, body)).await
+                self.first_push(&context, body).await
             }
             (Ok(None), _) => Err(Rejection::from(GitError::NotFound)),
             (Err(DatabaseDown), GitCall::Push(body)) => {

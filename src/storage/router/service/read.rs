@@ -92,7 +92,7 @@ impl Dispatcher {
             self.reads.begin(route, resolve, &read_context, options, replay).await
         };
 
-        match Box::pin(begin).await {
+        match begin.await {
             Ok(started) => {
                 guard.record_first_byte();
                 if started.tries > 1 && !matches!(started.rest, Remainder::Failed(_)) {

@@ -79,7 +79,7 @@ pub(super) async fn serve(server: Arc<Server>, stream: TcpStream, peer: SocketAd
     let handler = ClientHandler::new(Arc::clone(&connection));
     let session = Box::pin(async move {
         let (_, session) = russh::server::start_stream(config, stream, handler).await?;
-        Box::pin(session).await
+        session.await
     });
 
     let reason = tokio::select! {

@@ -106,7 +106,7 @@ impl Fixture {
     }
 
     async fn connect(&self) -> Handle<Client> {
-        Box::pin(client::connect(Arc::default(), self.address, Client)).await.unwrap()
+        client::connect(Arc::default(), self.address, Client).await.unwrap()
     }
 
     async fn log_in(&self, seed: u8) -> Handle<Client> {
@@ -377,7 +377,7 @@ async fn recovered_host_key_is_served_without_a_restart() {
     let fixture = Fixture::start(false).await;
     secrets::ensure(fixture.scratch.database(), Secret::SshHostKey, [9; 32]).await.unwrap();
     trued_testkit::wait_until_async("the key changes", trued_testkit::secs(30), async || {
-        let connected = Box::pin(client::connect(Arc::default(), fixture.address, Client)).await;
+        let connected = client::connect(Arc::default(), fixture.address, Client).await;
         matches!(connected, Err(russh::Error::UnknownKey))
     })
     .await;

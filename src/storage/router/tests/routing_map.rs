@@ -296,7 +296,7 @@ async fn acknowledgements_wait_for_a_replica_that_left_earlier() {
         }
         assert_second_replica_unused(&fleet, &routers).await;
     };
-    join_all([true, false].map(|is_advertisement| Box::pin(scenario(is_advertisement)))).await;
+    join_all([true, false].map(scenario)).await;
 }
 
 // Runs in CI.

@@ -359,12 +359,12 @@ async fn run_with_store(
     let url = StoreUrl::Directory(root.path().to_owned());
     let store = Store::open(&url, &TrustedRoots::default()).unwrap();
     let backup = RepositoryBackup::new(store.clone(), KEYS.clone(), "f", stored.repository);
-    Box::pin(backup.write_record(stored)).await.unwrap();
+    backup.write_record(stored).await.unwrap();
     let after = RepositoryId(0);
-    let backups = Box::pin(Backups::list(Some(&store), trust(), after)).await;
+    let backups = Backups::list(Some(&store), trust(), after).await;
     let report = RebuildReport::default();
     let mut rebuilder = Rebuilder::new(db, trust(), backups, Unscanned::default(), after, report);
-    Box::pin(rebuilder.apply(disks, stored.repository)).await.unwrap();
+    rebuilder.apply(disks, stored.repository).await.unwrap();
     rebuilder.finish().await.unwrap()
 }
 

@@ -495,7 +495,7 @@ impl Restorer<'_> {
         };
         let point = assembled.as_ref().map_or(history.newest.id, |assembled| assembled.point);
         let manifest = backup.manifest(point).await?;
-        let mut record = Box::pin(self.record_for(history, name, record, &manifest)).await?;
+        let mut record = self.record_for(history, name, record, &manifest).await?;
         let outcome = match assembled.as_ref().filter(|_| existing.is_none()) {
             None => {
                 // Clients push and mirrors pull while other repositories still wait.
@@ -512,10 +512,10 @@ impl Restorer<'_> {
                 // The record in another fleet's backup is never overwritten, and keeps the purge.
                 record.prune = record.prune.filter(|_| backup.fleet == self.own_fleet);
                 if let Some(parent) = record.parent {
-                    record.parent = Box::pin(self.resolve_parent(backup, parent)).await?;
+                    record.parent = self.resolve_parent(backup, parent).await?;
                 }
                 let path = directory.path();
-                Box::pin(self.importer.import(path, &record, args.replicas, &args.change)).await?;
+                self.importer.import(path, &record, args.replicas, &args.change).await?;
                 if args.change.dry_run { Outcome::Verified } else { Outcome::Restored }
             }
         };

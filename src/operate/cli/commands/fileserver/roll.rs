@@ -107,7 +107,7 @@ pub async fn run(global: &GlobalArgs, args: RollArgs) -> anyhow::Result<Exit> {
 
     let interrupted = command::interruption()?;
     let result = tokio::select! {
-        result = Box::pin(roll.restart_all(&plan)) => result,
+        result = roll.restart_all(&plan) => result,
         () = interrupted => Err(anyhow::anyhow!("the roll was interrupted")),
     };
     roll.clean_up().await;
@@ -297,8 +297,8 @@ impl Roll {
     /// Restarts leased fileservers in parallel.
     async fn restart_group(&self, group: &[Target]) -> anyhow::Result<()> {
         tokio::select! {
-            result = Box::pin(restart::restart_group(self, group)) => result,
-            error = Box::pin(self.keep_lease(group)) => Err(error),
+            result = restart::restart_group(self, group) => result,
+            error = self.keep_lease(group) => Err(error),
         }
     }
 

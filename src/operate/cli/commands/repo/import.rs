@@ -158,7 +158,7 @@ pub async fn run(global: &GlobalArgs, args: ImportArgs) -> anyhow::Result<Exit> 
         Ok(()) = remote::interrupted(), if !urls.is_empty() => {
             Err(CliError::new(Exit::Failed, "interrupted; repeat the command to resume").into())
         }
-        result = Box::pin(import_all(global, &args, &git, &paths, &urls)) => result,
+        result = import_all(global, &args, &git, &paths, &urls) => result,
     };
     let _ = tokio::time::timeout(GIT_EXIT_TIMEOUT, git.git().wait_for_reaper()).await;
     result
@@ -239,7 +239,7 @@ async fn run_in_order<T, F: Future<Output = anyhow::Result<T>>>(
     mut finish: impl FnMut(T),
 ) -> anyhow::Result<()> {
     let pending = futures::stream::iter(0..count).map(|index| {
-        let running = Box::pin(work(index));
+        let running = work(index);
         async move { (index, running.await) }
     });
     let mut pending = pending.buffer_unordered(jobs);
@@ -381,7 +381,7 @@ async fn repeat_while_replanned<F: Future<Output = anyhow::Result<ImportResult>>
     };
     let mut repeats = 0;
     let result = loop {
-        let Replanned { failure, avoid } = match Box::pin(send(query.clone())).await {
+        let Replanned { failure, avoid } = match send(query.clone()).await {
             Ok(result) => break result,
             Err(error) => error.downcast()?,
         };
@@ -455,7 +455,7 @@ impl ImportSession<'_> {
         if !objects.is_empty() {
             eprintln!("{name}: copying {}", format_count(objects.len(), "LFS object"));
         }
-        Box::pin(lfs::copy(self.client, name, &objects, directory, upstream)).await
+        lfs::copy(self.client, name, &objects, directory, upstream).await
     }
 
     async fn import(
@@ -548,7 +548,7 @@ impl ImportSession<'_> {
             reason: self.change.reason.clone(),
         };
         let call = |body| self.client.upload(PopulateRepository::new(name), &query, body);
-        Box::pin(stream::upload(source, &[], content, &progress, call)).await?;
+        stream::upload(source, &[], content, &progress, call).await?;
         progress.finish();
 
         let repository = self.client.call(GetRepository::new(name)).await?;

@@ -222,7 +222,7 @@ impl RelationalRules {
         };
         let trigger = shared.trigger.clone();
         self.running.spawn(async move {
-            let judgement = Box::pin(judge.rule_on(proposals.into_values().collect())).await;
+            let judgement = judge.rule_on(proposals.into_values().collect()).await;
             trigger.dispatch();
             judgement
         });

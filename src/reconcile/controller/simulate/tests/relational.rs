@@ -143,8 +143,8 @@ impl Trial {
         let mut has_settled = false;
         for _ in 0..6 {
             let before = world.ledger.actions.len();
-            Box::pin(world.skip(Duration::from_mins(61))).await.unwrap();
-            assert!(Box::pin(world.work(deadline)).await.unwrap(), "{event}: endless work");
+            world.skip(Duration::from_mins(61)).await.unwrap();
+            assert!(world.work(deadline).await.unwrap(), "{event}: endless work");
             has_settled = world.ledger.actions.len() == before;
             if has_settled {
                 break;
@@ -224,7 +224,7 @@ async fn run_trial(fork_rule: &'static str, layout: Layout, seed: u64) {
 
     // The balancer's cooldown of a day would hide a slow loop.
     for _ in 0..3 {
-        Box::pin(trial.world.skip(Duration::from_hours(25))).await.unwrap();
+        trial.world.skip(Duration::from_hours(25)).await.unwrap();
         if trial.settle("a day later").await.is_empty() {
             return;
         }
@@ -239,7 +239,7 @@ async fn run_trials(fork_rule: &'static str, layout: Layout) {
         Err(_) => vec![0],
     };
     for seed in seeds {
-        Box::pin(run_trial(fork_rule, layout, seed)).await;
+        run_trial(fork_rule, layout, seed).await;
     }
 }
 

@@ -47,7 +47,7 @@ impl PgLogin {
                 None => options,
             }
         };
-        let auth_error = match Box::pin(with_address(self.options()).connect()).await {
+        let auth_error = match with_address(self.options()).connect().await {
             Err(error) if is_auth_error(&error) => error,
             result => return result,
         };
@@ -55,7 +55,7 @@ impl PgLogin {
         let Some(login) = &self.login else { return Err(auth_error) };
         let Some((role, password)) = login().await else { return Err(auth_error) };
         let options = self.options().username(&role).password(&password);
-        let connection = Box::pin(with_address(options.clone()).connect()).await?;
+        let connection = with_address(options.clone()).connect().await?;
         // Keep the new credentials only after the server has accepted them.
         *self.options.lock() = options;
         Ok(connection)

@@ -49,7 +49,7 @@ pub(super) async fn read(
 
     let mut failure = StepOutcome::Unavailable("no healthy replica is reachable".into());
     for replica in &replicas {
-        match Box::pin(read_replica(worker, &replica.endpoint, repository, haves)).await {
+        match read_replica(worker, &replica.endpoint, repository, haves).await {
             Ok(content) => return Ok(content),
             Err(outcome) => failure = outcome,
         }

@@ -64,7 +64,7 @@ async fn make_authoritative(
     let (directory, git) = scratch_directory(ctx.worker).await?;
     let path = directory.path().join("repository.git");
     let directory = ScratchGuard(Some(directory));
-    Box::pin(points.backup.assemble_git(&git, point, &path)).await?;
+    points.backup.assemble_git(&git, point, &path).await?;
     drop(directory);
 
     // A listing is not authenticated, so only the chosen point may raise the version.

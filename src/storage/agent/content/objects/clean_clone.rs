@@ -61,7 +61,7 @@ pub(super) async fn check_edits(
         conversion.check(summary).map_err(|mismatch| refusal(&edit.path, mismatch))?;
     }
     if let Some(tree) = affected_tree {
-        Box::pin(checker.check_tree(budget, tree, &old, &mut after, &edited)).await?;
+        checker.check_tree(budget, tree, &old, &mut after, &edited).await?;
     }
     after.git.finish().await?;
     Ok(checker.reader.finish().await?)
@@ -121,7 +121,7 @@ pub(super) async fn check_merge(
     git.finish().await?;
     drop((head_files, on_head));
     if old != new {
-        Box::pin(checker.check_tree(budget, tree, &old, &mut after, &HashSet::new())).await?;
+        checker.check_tree(budget, tree, &old, &mut after, &HashSet::new()).await?;
     }
     after.git.finish().await?;
     Ok(checker.reader.finish().await?)

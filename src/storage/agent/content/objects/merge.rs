@@ -100,7 +100,7 @@ async fn build(
 
     if has_attributes {
         let objects = attributes::Objects { context, directory: Some(scratch.path()) };
-        Box::pin(clean_clone::check_merge(objects, budget, &sides[0], &sides[1], &tree)).await?;
+        clean_clone::check_merge(objects, budget, &sides[0], &sides[1], &tree).await?;
     }
 
     // The push checks the commit, with the fleet's severities.

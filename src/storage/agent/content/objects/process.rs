@@ -170,7 +170,7 @@ impl Process {
     pub(super) async fn exit(&mut self) -> Result<GitOutput, QueryError> {
         let git = self.git.take().ok_or_else(|| interrupted("git has already exited"))?;
         let cancel = CancellationToken::new();
-        let exit = Box::pin(git.finish(EXIT_TIMEOUT, &cancel)).await;
+        let exit = git.finish(EXIT_TIMEOUT, &cancel).await;
         exit.map_err(|error| interrupted(error_chain(&error)))
     }
 

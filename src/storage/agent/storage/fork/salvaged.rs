@@ -50,7 +50,7 @@ impl Salvaged<'_> {
         let id = self.identity.repository;
         let format = self.identity.object_format;
         let fork = StagingDir::begin(self.store, id, "salvage-fork", format).await?;
-        match Box::pin(self.fill(&fork, spec)).await {
+        match self.fill(&fork, spec).await {
             Ok(()) => Ok(fork),
             Err(error) => {
                 fork.discard().await;

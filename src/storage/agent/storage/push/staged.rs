@@ -181,7 +181,7 @@ impl StagedObjects {
         self.check_memory(store, &output)?;
         if output.ok() {
             Ok(i64::from(header.objects))
-        } else if Box::pin(self.fails_without_pack(store, work)).await {
+        } else if self.fails_without_pack(store, work).await {
             Err(exit_error(RpcErrorCode::Failed, &output))
         } else {
             Err(with_setting_hint(exit_error(RpcErrorCode::Rejected, &output)))

@@ -34,8 +34,7 @@ pub(super) async fn is_reached(
     let on_progress = repacker.work.cpu_progress("checking the top-up");
     let walk =
         git.finish_with_progress(input.as_bytes(), 0, GIT_TIMEOUT, context.cancel, &on_progress);
-    let (output, read) =
-        Box::pin(futures::future::join(walk, remove_listed(stdout, &mut unreached))).await;
+    let (output, read) = futures::future::join(walk, remove_listed(stdout, &mut unreached)).await;
 
     read.map_err(|error| {
         RpcError::new(RpcErrorCode::Failed, format!("cannot read the reachable objects: {error}"))

@@ -103,7 +103,7 @@ impl Family {
     }
 
     async fn try_fork(&self, request: &ForkRequest) -> Result<ForkResponse, RpcError> {
-        Box::pin(storage::fork(&self.server.store, request, None, &operation_context())).await
+        storage::fork(&self.server.store, request, None, &operation_context()).await
     }
 
     /// Forks, and asserts that the replica is sound and holds only what its refs reach.
@@ -375,8 +375,7 @@ async fn a_repack_that_finds_a_corrupt_top_up_flags_the_siblings() {
     flip_bit(&top_up);
 
     let store = &family.server.store;
-    let repacked =
-        Box::pin(storage::repack(store, RepositoryId(1), None, &operation_context())).await;
+    let repacked = storage::repack(store, RepositoryId(1), None, &operation_context()).await;
     assert_eq!(repacked.unwrap_err().code, RpcErrorCode::Corrupt);
     assert!(store.inventory.is_flagged(RepositoryId(2)));
     assert_eq!(family.entries(), 1, "the base is not at fault");

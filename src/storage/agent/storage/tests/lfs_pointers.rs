@@ -16,7 +16,7 @@ fn pointer(digit: char) -> String {
 
 async fn find(server: &TestFileserver, digits: &str) -> Vec<String> {
     let oids = digits.chars().map(oid).collect();
-    let mut found = Box::pin(find_lfs_pointers(&server.store, ID, oids)).await.unwrap();
+    let mut found = find_lfs_pointers(&server.store, ID, oids).await.unwrap();
     found.sort();
     found
 }
@@ -51,5 +51,5 @@ async fn an_empty_replica_has_no_pointers_and_a_missing_one_is_an_error() {
     let server = TestFileserver::start("fs1").await;
     server.import(&Origin::empty(ObjectFormat::Sha1)).await.unwrap();
     assert!(find(&server, "1").await.is_empty());
-    Box::pin(find_lfs_pointers(&server.store, RepositoryId(7), vec![oid('1')])).await.unwrap_err();
+    find_lfs_pointers(&server.store, RepositoryId(7), vec![oid('1')]).await.unwrap_err();
 }

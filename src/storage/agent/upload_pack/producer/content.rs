@@ -40,7 +40,7 @@ impl Producer {
         let abandoned = self.spool.abandoned();
         let shutdown = self.server.tasks.token();
         let result = tokio::select! {
-            result = meter.scope(Box::pin(self.write_output(query, &meter))) => Some(result),
+            result = meter.scope(self.write_output(query, &meter)) => Some(result),
             () = abandoned => None,
             () = shutdown.cancelled() => None,
         };
@@ -150,7 +150,7 @@ async fn compute(
                 let source = &refs.source;
                 let check =
                     check_commit_graph(&refs.store, source.id, &source.repository, source.format);
-                Box::pin(check).await.map_err(|error| QueryError::damaged(error.message))?;
+                check.await.map_err(|error| QueryError::damaged(error.message))?;
             }
             let context = QueryContext {
                 git: &refs.store.client_git,
@@ -160,7 +160,7 @@ async fn compute(
                 store: &refs.store,
                 account,
             };
-            return Box::pin(objects::answer(context, &query)).await;
+            return objects::answer(context, &query).await;
         }
         Plan::Failed(failure) => return Err(QueryError::Failed(failure)),
         Plan::NotFound => Ok(Answer::NotFound(Missing::Name)),

@@ -36,7 +36,7 @@ impl Producer {
         match answered {
             Ok(true) => self.finish(Ok(())).await,
             Ok(false) => match self.start_git() {
-                Ok((git, gate)) => Box::pin(self.run(git, gate, body, pin)).await,
+                Ok((git, gate)) => self.run(git, gate, body, pin).await,
                 Err(failure) => self.finish(Err(failure)).await,
             },
             Err(failure) => self.finish(Err(failure)).await,

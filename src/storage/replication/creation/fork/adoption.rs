@@ -61,7 +61,7 @@ impl RepositoryCreator {
         };
         let client = &Client::new(event.actor, Client::default().address);
         let copy = LfsCopy { creator: self, memory, client, store, source, fork: id, existing };
-        let copied = Box::pin(copy.run(&replicas, &fleet)).await?;
+        let copied = copy.run(&replicas, &fleet).await?;
         let others = other_objects(existing, &copied.oids);
         if self.is_any_purged(store, source, &others).await? {
             return Ok(ForkOutcome::SourceChanged);

@@ -134,7 +134,7 @@ impl LfsCopy<'_> {
         }
         let is_stored = self.existing.sizes.contains_key(&oid);
         if !is_stored && !store.try_copy(source, self.fork, &oid).await? {
-            Box::pin(self.stream_lfs_object(store, oid)).await?;
+            self.stream_lfs_object(store, oid).await?;
         }
         Ok(Some(text))
     }

@@ -61,10 +61,10 @@ impl ReplicaContent for ForkWriter<'_> {
                 continue;
             }
             if !replicas.has_quorum() || self.linked.is_empty() {
-                Box::pin(self.copy_to(target, replicas)).await?;
+                self.copy_to(target, replicas).await?;
             } else if self.fork.is_spread {
                 // If this fails, a repair adds the replica.
-                let copy = Box::pin(self.copy_to(target, replicas));
+                let copy = self.copy_to(target, replicas);
                 let _ = tokio::time::timeout(STRAGGLER_WAIT, copy).await;
             }
         }

@@ -438,10 +438,10 @@ async fn fork_needs_half_of_the_replicas_to_confirm_the_labels() {
         DELETE FROM due_records
          WHERE fileserver_id > 1";
     let (agreed, unproven, unchecked, alone) = tokio::join!(
-        Box::pin(fork_strictly(7, ABSENT, 0)),
-        Box::pin(fork_strictly(5, fails_on_claimant, 0)),
-        Box::pin(fork_strictly(5, ABSENT, 0)),
-        Box::pin(fork_strictly(7, ABSENT, 2)),
+        fork_strictly(7, ABSENT, 0),
+        fork_strictly(5, fails_on_claimant, 0),
+        fork_strictly(5, ABSENT, 0),
+        fork_strictly(7, ABSENT, 2),
     );
     assert_eq!((agreed, unproven), (Ok(()), Ok(())));
     for error in [unchecked.unwrap_err(), alone.unwrap_err()] {

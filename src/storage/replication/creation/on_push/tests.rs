@@ -127,7 +127,7 @@ async fn one_of_two_racing_requests_creates_the_repository() {
         is_charged: false,
         reason: "created by a test",
     };
-    let racing = join_all([creator.create_new(request), creator.create_new(request)]).await;
+    let racing = join_all((0..2).map(|_| creator.create_new(request))).await;
     assert_eq!(racing.into_iter().map(Result::unwrap).filter(|is_new| *is_new).count(), 1);
     let stored = repositories::by_name(db, "a/b").await.unwrap().unwrap();
     assert_eq!(stored.object_format, ObjectFormat::Sha256);

@@ -81,7 +81,7 @@ impl Context {
         &self,
         query: ContentQuery,
     ) -> Result<(Answer, ByteStream), ContentError> {
-        let ContentReply { answer, data, memory } = Box::pin(self.session.query(&query)).await?;
+        let ContentReply { answer, data, memory } = self.session.query(&query).await?;
         self.memory.lock().push(memory);
         Ok((answer, data))
     }

@@ -65,7 +65,7 @@ fn file_path(context: &Context) -> GitBytes {
 }
 
 async fn apply(context: &Context, request: CommitRequest) -> Result<CreatedCommit, ContentError> {
-    let Committed { commit, branch, files } = Box::pin(context.session.commit(request)).await?;
+    let Committed { commit, branch, files } = context.session.commit(request).await?;
     // The short name could resolve to another ref, such as `HEAD`.
     let branch = [b"refs/heads/".as_slice(), branch.0.as_slice()].concat();
     let revision = Revision::new(&context.url, Some(branch.as_slice()));
@@ -117,7 +117,7 @@ async fn merge(context: Context) -> Result<Reply, ContentError> {
     let base = inputs::branch(base)?;
     let head = GitBytes(head.into_bytes());
     let merging = context.session.merge(&base, &head, method, commit, expected_head.as_deref());
-    let Some(merged) = Box::pin(merging).await? else {
+    let Some(merged) = merging.await? else {
         return Ok(reply::empty(StatusCode::NO_CONTENT));
     };
     let created = CommitJson::new(&context.url, merged);

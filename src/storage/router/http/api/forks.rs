@@ -65,11 +65,11 @@ async fn create(context: Context) -> Result<Reply, ContentError> {
     let session = &context.session;
     let body: CreateFork = context.body().await?;
     if body.organization.is_none() {
-        Box::pin(session.require_named_user()).await?;
+        session.require_named_user().await?;
     }
     let fork = body.resolve(session.name(), session.user())?;
-    let parent = Box::pin(session.describe()).await?;
-    let info = Box::pin(session.fork(fork)).await?;
+    let parent = session.describe().await?;
+    let info = session.fork(fork).await?;
     let created = RepositoryDetailsJson::new(&context.request, info, Some(parent));
     // Clients expect GitHub's status, although the fork is already complete.
     let reply = reply::written(StatusCode::ACCEPTED, &session.account(), &created)?;
@@ -83,7 +83,7 @@ async fn list(context: Context) -> Result<Reply, ContentError> {
     let after =
         after.map_err(|_| ContentError::Invalid("after must come from a link".to_owned()))?;
     let range = request.scan_range(page);
-    let found = Box::pin(context.session.forks(after, range, counting_range(page).limit)).await?;
+    let found = context.session.forks(after, range, counting_range(page).limit).await?;
     let (found, links) = request.finish_scan(page, found, |info| info.id.to_string())?;
     let items: Vec<_> = found.into_iter().map(|info| RepositoryJson::new(request, info)).collect();
     reply::json(request, &context.session.account(), &items, links.as_deref())

@@ -305,7 +305,7 @@ fn ref_page(
 
 async fn create(context: Context) -> Result<Reply, ContentError> {
     let CreateRef { name, sha } = context.body().await?;
-    let entry = Box::pin(context.session.create_ref(RefName(name.into_bytes()), &sha)).await?;
+    let entry = context.session.create_ref(RefName(name.into_bytes()), &sha).await?;
     let created = RefJson::new(&context.url, entry);
     reply::written(StatusCode::CREATED, &context.session.account(), &created)
 }
@@ -314,14 +314,13 @@ async fn update(context: Context) -> Result<Reply, ContentError> {
     let UpdateRef { sha, force, expected_head } = context.body().await?;
     let name = requested(&context, ALL);
     let force = force.unwrap_or(false);
-    let entry =
-        Box::pin(context.session.update_ref(name, &sha, force, expected_head.as_deref())).await?;
+    let entry = context.session.update_ref(name, &sha, force, expected_head.as_deref()).await?;
     reply::written(StatusCode::OK, &context.session.account(), &RefJson::new(&context.url, entry))
 }
 
 async fn delete(context: Context) -> Result<Reply, ContentError> {
     let DeleteRef { expected_head } = context.body().await?;
     let expected = inputs::expected_head(&context.request, expected_head)?;
-    Box::pin(context.session.delete_ref(requested(&context, ALL), expected.as_deref())).await?;
+    context.session.delete_ref(requested(&context, ALL), expected.as_deref()).await?;
     Ok(reply::empty(StatusCode::NO_CONTENT))
 }

@@ -172,7 +172,7 @@ pub(super) async fn list(
         page: request.scan_range(page),
         counting_limit: counting_range(page).limit,
     };
-    let list = Box::pin(frontend.lister.list(listing)).await?;
+    let list = frontend.lister.list(listing).await?;
     let (found, links) =
         request.finish_scan(page, list.found, |info| list.key.cursor(&info.name))?;
     let items: Vec<_> = found.into_iter().map(|info| RepositoryJson::new(request, info)).collect();
@@ -195,7 +195,7 @@ pub(super) async fn create(
     };
     let (name, options) = parse_creation(route, &request, &json)?;
     let operation = move |session: ContentSession| async move {
-        let info = Box::pin(session.create(options)).await?;
+        let info = session.create(options).await?;
         let created = RepositoryJson::new(&request, info);
         let reply = reply::written(StatusCode::CREATED, &session.account(), &created)?;
         Ok(reply::with_header(reply, header::LOCATION, &created.url.to_string()))
@@ -239,8 +239,8 @@ fn check_visibility(
 }
 
 async fn show(context: Context) -> Result<Reply, ContentError> {
-    let info = Box::pin(context.session.describe()).await?;
-    let parent = Box::pin(context.session.readable_parent(&info)).await?;
+    let info = context.session.describe().await?;
+    let parent = context.session.readable_parent(&info).await?;
     context.json(&RepositoryDetailsJson::new(&context.request, info, parent))
 }
 
@@ -266,10 +266,10 @@ async fn update(context: Context) -> Result<Reply, ContentError> {
         return Err(ContentError::Invalid(message.to_owned()));
     }
     // A read that failed after the write would report it as failed.
-    let mut info = Box::pin(session.describe()).await?;
-    let parent = Box::pin(session.readable_parent(&info)).await?;
+    let mut info = session.describe().await?;
+    let parent = session.readable_parent(&info).await?;
     let branch = inputs::branch(default_branch)?;
-    Box::pin(session.set_default_branch(&branch.to_string())).await?;
+    session.set_default_branch(&branch.to_string()).await?;
     info.default_branch = Some(branch);
     let details = RepositoryDetailsJson::new(&context.request, info, parent);
     reply::written(StatusCode::OK, &session.account(), &details)
@@ -278,6 +278,6 @@ async fn update(context: Context) -> Result<Reply, ContentError> {
 async fn delete(context: Context) -> Result<Reply, ContentError> {
     // Refuses every field.
     context.body::<IgnoredAny>().await?;
-    Box::pin(context.session.remove()).await?;
+    context.session.remove().await?;
     Ok(reply::empty(StatusCode::NO_CONTENT))
 }

@@ -92,7 +92,7 @@ pub(super) async fn show_user(
     caller: Caller,
     request: &ApiRequest,
 ) -> Result<Reply, ContentError> {
-    let login = Box::pin(frontend.lister.user(caller.credentials.as_ref(), caller.address)).await?;
+    let login = frontend.lister.user(caller.credentials.as_ref(), caller.address).await?;
     let owner = OwnerJson { kind: "User", ..OwnerJson::new(&request.base_url, &login) };
     let placeholders = UserPlaceholders(owner.url.clone());
     reply::json(request, &caller.connection, &UserJson { owner, placeholders }, None)

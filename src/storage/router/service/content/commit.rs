@@ -77,7 +77,7 @@ impl ContentSession {
         loop {
             let parent = self.find_parent(&write, &branch).await?;
             write.check_expected(parent.as_deref())?;
-            let (built, _memory) = Box::pin(self.build(parent.clone(), &changes, &commit)).await?;
+            let (built, _memory) = self.build(parent.clone(), &changes, &commit).await?;
             let BuiltCommit { commit: written, files, pack, .. } = built;
             if write.try_push(parent.as_deref(), Some(&written.id), Some(pack.into())).await? {
                 return Ok(Committed { commit: written, branch, files });
@@ -99,7 +99,7 @@ impl ContentSession {
         validate::commit(&commit)?;
         validate::name_length(&head.0)?;
         let name = full_name(base);
-        let rules = Box::pin(self.dispatcher.push_coordinator.rules_for(id)).await?;
+        let rules = self.dispatcher.push_coordinator.rules_for(id).await?;
         let mut write = self.begin_write(&name, expected_head).await?;
         loop {
             let old = write

@@ -27,9 +27,9 @@ impl ContentSession {
             return Err(ContentError::Invalid(message));
         }
         // The server's own push would not check this.
-        Box::pin(self.context.claim.recheck(self.auth_target())).await?;
+        self.context.claim.recheck(self.auth_target()).await?;
         let db = &self.dispatcher.creator.database;
-        let permit = Box::pin(write_gate::permit(db, Write::Override, Actor::Client, id)).await??;
+        let permit = write_gate::permit(db, Write::Override, Actor::Client, id).await??;
 
         let result = self.set_head(permit, name).await;
         self.expire_route();
@@ -43,7 +43,7 @@ impl ContentSession {
         let repository = self.name.clone();
         let (sender, receiver) = oneshot::channel();
         self.dispatcher.push_coordinator.tasks.spawn_once(async move {
-            let result = Box::pin(push::set_head(&coordinator, permit, &user, &branch)).await;
+            let result = push::set_head(&coordinator, permit, &user, &branch).await;
             // Audit failures too: the update may have been committed despite the error.
             let error = result.as_ref().err().map(ToString::to_string);
             let event = AuditEvent {

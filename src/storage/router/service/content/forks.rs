@@ -88,7 +88,7 @@ impl ContentSession {
     /// the future is dropped.
     pub async fn fork(&self, fork: NewFork) -> Result<RepositoryInfo, ContentError> {
         let source = self.id()?;
-        let destination = Box::pin(self.authorize_name(fork.name)).await?;
+        let destination = self.authorize_name(fork.name).await?;
         let right = destination.check_creation().await?;
         destination.check_unrestricted(right)?;
         let branch = self.forked_branch(fork.refs).await?;
@@ -120,7 +120,7 @@ impl ContentSession {
                 lfs: dispatcher.lfs.as_ref().map(|lfs| &lfs.store),
                 access_check: Some(access),
             };
-            let forking = Box::pin(dispatcher.creator.fork(&dispatcher.push_coordinator, options));
+            let forking = dispatcher.creator.fork(&dispatcher.push_coordinator, options);
             // The client may have disconnected.
             let _ = sender.send(forking.await);
         };
@@ -135,7 +135,7 @@ impl ContentSession {
     /// Opens a session with write access to another name, as the authorization layer would.
     async fn authorize_name(&self, name: String) -> Result<Self, ContentError> {
         let target = GitRequestTarget::new(name, GitEndpoint::Content).ok_or(GitError::NotFound)?;
-        let route = Box::pin(self.dispatcher.route_cache.resolve(&target)).await;
+        let route = self.dispatcher.route_cache.resolve(&target).await;
         let found = route.as_ref().ok().and_then(Option::as_deref);
         let auth_target = AuthTarget::resolved(&target, found);
         let own = &self.context.claim;
@@ -147,7 +147,7 @@ impl ContentSession {
             granted: OnceLock::new(),
             lost: OnceLock::new(),
         });
-        let allowance = match Box::pin(claim.decide(auth_target)).await {
+        let allowance = match claim.decide(auth_target).await {
             AuthDecision::Allowed(allowance) => allowance,
             AuthDecision::Hidden => return Err(GitError::NotFound.into()),
             AuthDecision::Unauthenticated => return Err(GitError::Unauthenticated.into()),
@@ -268,7 +268,7 @@ impl ContentSession {
         let AccessClaim { authorizer, address, .. } = &*self.context.claim;
         let target = AuthTarget { name, id: Some(repository.id) };
         let deciding = authorizer.authorize(Access::Read, target, self.credentials(), *address);
-        match Box::pin(deciding).await {
+        match deciding.await {
             AuthDecision::Allowed(_) => Ok(true),
             AuthDecision::Hidden | AuthDecision::ReadOnly | AuthDecision::Unauthenticated => {
                 Ok(false)

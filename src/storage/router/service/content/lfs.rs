@@ -21,7 +21,7 @@ impl ContentSession {
         let object = LfsObject { oid, size: pointer.size };
         let route = self.current_route().await?;
         let download = self.dispatcher.download_lfs(lfs, &self.context.client, &route, object, 0);
-        match Box::pin(download).await {
+        match download.await {
             Ok(data) => Ok(Some((object, data))),
             Err(GitError::NotFound) => Err(ContentError::NotFound(
                 "the file points to an LFS object that this repository does not have: upload it \

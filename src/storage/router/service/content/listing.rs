@@ -105,7 +105,7 @@ impl RepositoryLister {
     }
 
     pub async fn list(&self, request: ListRequest) -> Result<RepositoryList, ContentError> {
-        let listed = tokio::time::timeout(TIMEOUT, Box::pin(self.authorize_and_list(&request)));
+        let listed = tokio::time::timeout(TIMEOUT, self.authorize_and_list(&request));
         let result = listed.await.unwrap_or_else(|_| {
             Err(ContentError::Unavailable("the listing timed out: try again".to_owned()))
         });

@@ -94,7 +94,7 @@ impl ContentSession {
     /// Returns for each full ref name whether a branch rule covers it.
     pub async fn is_protected(&self, branches: &[RefName]) -> Result<Vec<bool>, ContentError> {
         let id = self.id()?;
-        let rules = Box::pin(self.dispatcher.push_coordinator.rules_for(id)).await?;
+        let rules = self.dispatcher.push_coordinator.rules_for(id).await?;
         Ok(branches.iter().map(|name| rules.protects(name)).collect())
     }
 
@@ -191,8 +191,7 @@ impl ContentSession {
             client: self.context.client.clone(),
             access_check: Some(self.context.claim.clone()),
         };
-        let result =
-            Box::pin(submit(&self.dispatcher.push_coordinator, &context, submission)).await;
+        let result = submit(&self.dispatcher.push_coordinator, &context, submission).await;
         self.expire_route();
         result
     }

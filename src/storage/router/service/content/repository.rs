@@ -83,8 +83,8 @@ impl ContentSession {
     /// repository is not free.
     pub(super) async fn check_creation(&self) -> Result<CreationRight, ContentError> {
         let claim = &self.context.claim;
-        Box::pin(claim.recheck(self.auth_target())).await?;
-        let right = if Box::pin(claim.allows(Access::Admin, self.auth_target())).await {
+        claim.recheck(self.auth_target()).await?;
+        let right = if claim.allows(Access::Admin, self.auth_target()).await {
             CreationRight::Admin
         } else if self.dispatcher.settings.auto_create && claim.ref_limit().is_none() {
             CreationRight::PushToCreate
@@ -108,7 +108,7 @@ impl ContentSession {
             is_charged: right.is_charged(),
             reason: "created through the content API",
         };
-        if !Box::pin(self.dispatcher.creator.create_new(request)).await? {
+        if !self.dispatcher.creator.create_new(request).await? {
             return Err(ContentError::name_taken());
         }
         self.finish_creation(options).await
@@ -119,7 +119,7 @@ impl ContentSession {
         &self,
         options: NewRepository,
     ) -> Result<RepositoryInfo, ContentError> {
-        Box::pin(self.initialize(options)).await.map_err(|error| {
+        self.initialize(options).await.map_err(|error| {
             let message = format!("the repository was created, but then: {error}");
             match error {
                 ContentError::Rejected(_) => ContentError::Rejected(message),
@@ -152,10 +152,10 @@ impl ContentSession {
             return Err(ContentError::Conflict(message));
         }
         let db = &self.dispatcher.creator.database;
-        let permit = Box::pin(write_gate::permit(db, Write::Remove, Actor::Client, id)).await??;
+        let permit = write_gate::permit(db, Write::Remove, Actor::Client, id).await??;
         let removal = RequestedRemoval::prepare(db, permit, &self.name).await?;
         let commit = removal.commit(db, self.user(), "deleted through the content API");
-        Box::pin(commit).await.map_err(|error| match error {
+        commit.await.map_err(|error| match error {
             DatabaseError::Rejected(_) => ContentError::Git(GitError::NotFound),
             // The transaction may have committed.
             error => ContentError::OutcomeUnknown(ContentError::from(error).to_string()),
