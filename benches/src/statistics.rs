@@ -4,6 +4,7 @@
 use trued_db::testing::{query, read};
 use trued_db::{Database, Engine, Result};
 use trued_model::Timestamp;
+use trued_runtime::telemetry::with_causes;
 
 /// Repair progress of one goal.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, sqlx_macros::FromRow)]
@@ -92,10 +93,7 @@ pub async fn enable_statement_counts(db: &Database) {
     let text = r"/* statistics::enable_statement_counts, postgres */
         CREATE EXTENSION IF NOT EXISTS pg_stat_statements";
     if let Err(error) = query(db, text).execute().await {
-        tracing::info!(
-            error = &error as &dyn std::error::Error,
-            "statement counting is unavailable"
-        );
+        tracing::info!(error = with_causes(&error), "statement counting is unavailable");
     }
 }
 

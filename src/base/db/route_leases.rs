@@ -11,6 +11,7 @@ use futures::future::BoxFuture;
 use sqlx::types::Json;
 use trued_model::Millis;
 use trued_model::id::{FileserverId, RepositoryId};
+use trued_runtime::telemetry::with_causes;
 
 use crate::engine::batches::{self, BatchedRead, read_alone};
 use crate::engine::transaction::{Transactional, Tx};
@@ -182,7 +183,7 @@ async fn wait_with<F: Future<Output = Result<Duration>>>(read_remaining: impl Fn
                 }
                 Err(error) => {
                     tracing::debug!(
-                        error = &error as &dyn std::error::Error,
+                        error = with_causes(&error),
                         "cannot read route leases; retrying"
                     );
                     tokio::time::sleep(RETRY_INTERVAL).await;

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use sqlx::{Connection as _, PgConnection};
 use tempfile::TempDir;
 use trued_runtime::clock;
+use trued_runtime::telemetry::with_causes;
 
 use crate::error::SqlContext as _;
 use crate::{Database, Result};
@@ -128,7 +129,7 @@ impl Drop for Location {
         if let Ok(Err(error)) = joined {
             tracing::warn!(
                 database.name = name,
-                error = &error as &dyn std::error::Error,
+                error = with_causes(&error),
                 "failed to drop a scratch database"
             );
         }

@@ -12,6 +12,7 @@ pub mod metrics;
 mod settings;
 pub mod traces;
 
+use std::error::Error;
 use std::io::Write;
 
 use tracing::field::{Field, Visit};
@@ -40,6 +41,11 @@ macro_rules! warn_or_info {
             ::tracing::info!($($line)+);
         }
     };
+}
+
+/// Makes an error a field of a log line. Unlike `%error`, the field includes the error's causes.
+pub fn with_causes(error: &(impl Error + 'static)) -> &(dyn Error + 'static) {
+    error
 }
 
 /// Format of log lines.

@@ -9,6 +9,7 @@ use trued_db::access::goals_role;
 use trued_db::engine::address;
 use trued_db::{Database, Engine};
 use trued_goals::session::{GoalError, GoalEvaluator};
+use trued_runtime::telemetry::with_causes;
 
 use crate::ServerError;
 
@@ -70,10 +71,7 @@ async fn with_goals_role(evaluator: GoalEvaluator, db: &Database) -> anyhow::Res
         async move {
             let stored = goals_role::credentials(&db).await;
             if let Err(error) = &stored {
-                tracing::debug!(
-                    error = error as &dyn std::error::Error,
-                    "cannot read the goals role"
-                );
+                tracing::debug!(error = with_causes(error), "cannot read the goals role");
             }
             let stored = stored.ok().flatten();
             match stored.and_then(role_and_password) {

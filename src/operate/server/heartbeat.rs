@@ -9,6 +9,7 @@ use trued_model::grant::{Component, Role};
 use trued_runtime::clock::DatabaseClock;
 use trued_runtime::periodic::Ticker;
 use trued_runtime::shutdown::Shutdown;
+use trued_runtime::telemetry::with_causes;
 
 use crate::allocator;
 use crate::dependencies::Dependencies;
@@ -51,8 +52,10 @@ impl Heartbeat {
                 match self.record(kind).await {
                     Ok(()) => kind = heartbeats::Heartbeat::Later,
                     Err(error) => {
-                        let error = &error as &dyn std::error::Error;
-                        tracing::debug!(error, "cannot record component heartbeat");
+                        tracing::debug!(
+                            error = with_causes(&error),
+                            "cannot record component heartbeat"
+                        );
                     }
                 }
                 // After a failure, the previous reading stays in use.

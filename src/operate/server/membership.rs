@@ -13,6 +13,7 @@ use trued_model::grant::Credentials;
 use trued_model::wire::RpcErrorCode;
 use trued_rpc::{AgentClient, CallError};
 use trued_runtime::shutdown::Shutdown;
+use trued_runtime::telemetry::with_causes;
 
 use crate::{credentials, database};
 
@@ -41,9 +42,8 @@ pub(crate) async fn wait_until_trusted(db: &Database, agents: &AgentClient, shut
     let stop = shutdown.token();
     loop {
         let active = fileservers::active(db).await.unwrap_or_else(|error| {
-            let error = &error as &dyn std::error::Error;
             tracing::warn!(
-                error,
+                error = with_causes(&error),
                 "cannot list fileservers; not waiting for them to trust this key"
             );
             Vec::new()

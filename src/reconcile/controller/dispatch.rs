@@ -29,7 +29,7 @@ use trued_planner::per_id::PerId;
 use trued_planner::scheduler::{Decision, SchedulerInput, schedule};
 use trued_planner::view::{FleetView, RepositoryView};
 use trued_runtime::periodic::Ticker;
-use trued_runtime::telemetry::traces;
+use trued_runtime::telemetry::{traces, with_causes};
 
 use crate::ControllerContext;
 use crate::evaluate::flood;
@@ -147,7 +147,7 @@ pub(super) async fn run(shared: Arc<ControllerContext>, stop: CancellationToken)
                 }
             }
             Err(error) => {
-                tracing::warn!(error = &error as &dyn std::error::Error, "dispatch round failed");
+                tracing::warn!(error = with_causes(&error), "dispatch round failed");
             }
         }
     }

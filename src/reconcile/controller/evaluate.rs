@@ -22,6 +22,7 @@ use trued_model::Timestamp;
 use trued_model::goal::{GoalState, GoalStatus};
 use trued_revisions::Definitions;
 use trued_revisions::pacing::{self, Pacing};
+use trued_runtime::telemetry::with_causes;
 
 use crate::ControllerContext;
 use crate::lease::LeaderLease;
@@ -177,8 +178,7 @@ impl Evaluator {
     async fn refresh(&self) -> Option<Arc<Definitions>> {
         let refreshed = self.shared.definitions.refresh().await;
         if let Err(error) = &refreshed {
-            let error = error as &dyn std::error::Error;
-            tracing::warn!(error, "failed to check for a new revision");
+            tracing::warn!(error = with_causes(error), "failed to check for a new revision");
         }
         refreshed.ok()
     }
@@ -431,10 +431,7 @@ impl Evaluator {
         match trued_db::reconcile::goals::state(&self.shared.database, name).await {
             Ok(status) => status,
             Err(error) => {
-                tracing::warn!(
-                    error = &error as &dyn std::error::Error,
-                    "failed to read goal states"
-                );
+                tracing::warn!(error = with_causes(&error), "failed to read goal states");
                 None
             }
         }

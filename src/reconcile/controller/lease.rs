@@ -5,6 +5,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use trued_db::Database;
 use trued_db::reconcile::leases;
+use trued_runtime::telemetry::with_causes;
 
 /// One holder's handle to a named lease.
 #[derive(Debug)]
@@ -57,8 +58,11 @@ impl LeaderLease {
         if self.held_until.take().is_some()
             && let Err(error) = leases::release(&self.database, &self.name, &self.holder).await
         {
-            let error = &error as &dyn std::error::Error;
-            tracing::debug!(lease = self.name, error, "failed to release lease; it will expire");
+            tracing::debug!(
+                lease = self.name,
+                error = with_causes(&error),
+                "failed to release lease; it will expire"
+            );
         }
     }
 
@@ -68,7 +72,7 @@ impl LeaderLease {
             Err(error) => {
                 // The pool monitor already reports an unwritable database once, and every goal
                 // retries each second.
-                let error = &error as &dyn std::error::Error;
+                let error = with_causes(&error);
                 if self.database.health().problem().is_some() {
                     tracing::debug!(lease = self.name, error, "failed to acquire lease");
                 } else {

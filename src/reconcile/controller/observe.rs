@@ -24,6 +24,7 @@ use trued_model::goal::GoalEvent;
 use trued_model::id::FileserverId;
 use trued_model::wire::AgentStatus;
 use trued_rpc::{AgentClient, CallError};
+use trued_runtime::telemetry::with_causes;
 
 use crate::distribution::description::DescriptionDistributor;
 use crate::distribution::expected::ExpectedState;
@@ -152,8 +153,10 @@ impl HeartbeatMonitor {
             // The peer reports and quota overrides are now stale.
             self.expected.forget_quotas();
             self.peer_reports.clear();
-            let error = &error as &dyn std::error::Error;
-            tracing::warn!(error, "failed to read fileservers; polling the known ones");
+            tracing::warn!(
+                error = with_causes(&error),
+                "failed to read fileservers; polling the known ones"
+            );
         }
     }
 
@@ -278,7 +281,7 @@ impl HeartbeatMonitor {
             }
         };
         if let Err(error) = written {
-            tracing::warn!(error = &error as &dyn std::error::Error, "failed to record heartbeat");
+            tracing::warn!(error = with_causes(&error), "failed to record heartbeat");
         }
     }
 
@@ -473,10 +476,9 @@ impl HeartbeatMonitor {
         let comparison = match result {
             Ok(comparison) => comparison,
             Err(error) => {
-                let error = &error as &dyn std::error::Error;
                 tracing::warn!(
                     fileserver.name = monitored.row.name,
-                    error,
+                    error = with_causes(&error),
                     "inventory comparison failed"
                 );
                 return;
@@ -491,10 +493,7 @@ impl HeartbeatMonitor {
         }
         let empty_since = monitored.row.empty_since;
         if let Err(error) = self.write_assessment(id, empty_since).await {
-            tracing::warn!(
-                error = &error as &dyn std::error::Error,
-                "failed to record fileserver health"
-            );
+            tracing::warn!(error = with_causes(&error), "failed to record fileserver health");
         }
     }
 

@@ -23,6 +23,7 @@ use trued_model::rng::Rng;
 use trued_model::step::Step;
 use trued_notify::NotificationListener;
 use trued_runtime::telemetry::traces::{self, TraceParent};
+use trued_runtime::telemetry::with_causes;
 
 /// Maximum number of attempts per claim. A claim costs six round trips and a commit regardless of
 /// its size.
@@ -114,9 +115,8 @@ impl Drop for ClaimedAttempt {
         let slot = self.slot.take();
         let requeue = async move {
             if let Err(error) = store.requeue(attempt.id, attempt.epoch).await {
-                let error = &error as &dyn std::error::Error;
                 tracing::warn!(
-                    attempt.id = %attempt.id, error,
+                    attempt.id = %attempt.id, error = with_causes(&error),
                     "cannot requeue an unstarted attempt; its lease will expire"
                 );
             }
@@ -164,10 +164,7 @@ impl Feeder {
                 }
                 Err(error) => {
                     failures += 1;
-                    tracing::warn!(
-                        error = &error as &dyn std::error::Error,
-                        "cannot claim attempts"
-                    );
+                    tracing::warn!(error = with_causes(&error), "cannot claim attempts");
                     self.rng.jitter(BACKOFF.delay(failures - 1))
                 }
             };

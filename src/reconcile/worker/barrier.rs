@@ -12,6 +12,7 @@ use trued_db::Database;
 use trued_db::serving::pushes::{self, barrier};
 use trued_model::id::RepositoryId;
 use trued_model::{Millis, Timestamp};
+use trued_runtime::telemetry::with_causes;
 
 /// Interval between checks for the open push to close.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -83,8 +84,10 @@ impl WriteBarrier {
     pub(super) async fn release(&self, db: &Database) {
         let Some(lease) = self.lease.lock().await.take() else { return };
         if let Err(error) = barrier::release(db, lease.repository, lease.until).await {
-            let error = &error as &dyn std::error::Error;
-            tracing::warn!(error, "cannot release the write barrier; pushes wait until it expires");
+            tracing::warn!(
+                error = with_causes(&error),
+                "cannot release the write barrier; pushes wait until it expires"
+            );
         }
     }
 }

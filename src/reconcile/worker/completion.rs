@@ -15,7 +15,7 @@ use trued_model::rng::Rng;
 use trued_model::wire::calls;
 use trued_model::wire::route::Empty;
 use trued_planner::file::RetryPolicy;
-use trued_runtime::telemetry::{EVENT, traces};
+use trued_runtime::telemetry::{EVENT, traces, with_causes};
 use trued_runtime::warn_or_info;
 
 use super::Worker;
@@ -189,10 +189,9 @@ impl Worker {
             inventory::request_verification(&self.database, repository, source).await
         };
         if let Err(error) = flagged.await {
-            let error = &error as &dyn std::error::Error;
             tracing::warn!(
                 fileserver.id = %source,
-                error,
+                error = with_causes(&error),
                 "cannot flag the source replica for verification"
             );
         }
@@ -206,8 +205,10 @@ impl Worker {
             replicas::abandon_copy(&self.database, repository, fileserver_id, attempt.epoch).await;
         if let Err(error) = result {
             // The next attempt on this repository deletes the row.
-            let error = &error as &dyn std::error::Error;
-            tracing::warn!(error, "cannot delete the row of an incomplete replica");
+            tracing::warn!(
+                error = with_causes(&error),
+                "cannot delete the row of an incomplete replica"
+            );
         }
     }
 
@@ -261,10 +262,7 @@ impl Worker {
                     return false;
                 }
                 Err(error) => {
-                    tracing::warn!(
-                        error = &error as &dyn std::error::Error,
-                        "cannot write the attempt result"
-                    );
+                    tracing::warn!(error = with_causes(&error), "cannot write the attempt result");
                     tokio::time::sleep(self.rng.jitter(WRITE_BACKOFF.delay(retry))).await;
                 }
             }
@@ -285,8 +283,10 @@ impl Worker {
                 tracing::info!("worker shutting down; unfinished attempt requeued");
             }
             Err(error) => {
-                let error = &error as &dyn std::error::Error;
-                tracing::warn!(error, "cannot requeue the attempt; its lease will expire");
+                tracing::warn!(
+                    error = with_causes(&error),
+                    "cannot requeue the attempt; its lease will expire"
+                );
             }
         }
     }
@@ -335,8 +335,10 @@ impl Worker {
         let repository = repositories::by_id(&self.database, id)
             .await
             .inspect_err(|error| {
-                let error = error as &dyn std::error::Error;
-                tracing::debug!(error, "cannot look up the name of a repository");
+                tracing::debug!(
+                    error = with_causes(error),
+                    "cannot look up the name of a repository"
+                );
             })
             .unwrap_or_default();
         let name = repository.map_or_else(|| format!("repository {id}"), |row| row.name);
@@ -344,8 +346,10 @@ impl Worker {
         let row = match fileservers::by_ids(&self.database, &[fileserver]).await {
             Ok(mut rows) => rows.pop(),
             Err(error) => {
-                let error = &error as &dyn std::error::Error;
-                tracing::debug!(error, "cannot look up the name of a fileserver");
+                tracing::debug!(
+                    error = with_causes(&error),
+                    "cannot look up the name of a fileserver"
+                );
                 return format!("{name} on fileserver {fileserver}");
             }
         };

@@ -9,6 +9,7 @@ use trued_model::ByteSize;
 use trued_model::rng::Rng;
 use trued_model::units::format_rounded_size;
 use trued_model::wire::OperationProgress;
+use trued_runtime::telemetry::with_causes;
 
 /// Renews the lease and stores a progress message. Returns `false` if the lease has another owner.
 type Renew<'a> = dyn Fn(Option<String>) -> BoxFuture<'a, trued_db::Result<bool>> + Send + Sync + 'a;
@@ -50,10 +51,7 @@ impl LeaseRenewer<'_> {
                 }
                 Ok(Ok(false)) => return "the lease is no longer held by this worker".into(),
                 Ok(Err(error)) => {
-                    tracing::warn!(
-                        error = &error as &dyn std::error::Error,
-                        "lease renewal failed"
-                    );
+                    tracing::warn!(error = with_causes(&error), "lease renewal failed");
                     wait = self.rng.jitter(self.renew_interval / RETRIES_PER_INTERVAL);
                 }
                 Err(_) => return "the lease could not be renewed in time".into(),

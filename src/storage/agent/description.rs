@@ -9,6 +9,7 @@ use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 use trued_model::fleet_description::MAX_DESCRIPTION_BYTES;
 use trued_model::wire::{DescriptionUpdate, description_digest};
+use trued_runtime::telemetry::with_causes;
 
 /// What older roots have in place of a description.
 const BRANCH_RULES_FILE: &str = "branch-rules.json";
@@ -26,7 +27,7 @@ impl DescriptionFile {
     pub(super) fn open(layout: &RootLayout) -> Self {
         let file = Self { path: Mutex::new(layout.description_file()), digest: Mutex::default() };
         if let Err(error) = file.read() {
-            tracing::warn!(error = &error as &dyn std::error::Error, "cannot read policy.json");
+            tracing::warn!(error = with_causes(&error), "cannot read policy.json");
         }
         file
     }

@@ -26,6 +26,7 @@ use trued_model::traffic::{
 use trued_model::{ByteSize, Millis, Timestamp};
 use trued_runtime::periodic::Ticker;
 use trued_runtime::shutdown::Shutdown;
+use trued_runtime::telemetry::with_causes;
 
 use counters::TrafficCounters;
 use files::LogFiles;
@@ -180,8 +181,10 @@ impl OperationLog {
             if let Err(error) = &result
                 && !failing
             {
-                let error = error as &dyn std::error::Error;
-                tracing::warn!(error, "failed to write the operation log; dropping records");
+                tracing::warn!(
+                    error = with_causes(error),
+                    "failed to write the operation log; dropping records"
+                );
             }
             failing = result.is_err();
         }

@@ -38,6 +38,7 @@ use trued_model::record::RepositoryRecord;
 use trued_model::rng::stable_hash;
 use trued_rpc::AgentClient;
 use trued_runtime::clock;
+use trued_runtime::telemetry::with_causes;
 
 /// What a process needs to create repositories.
 #[derive(Debug)]
@@ -267,8 +268,7 @@ impl<'a> Creation<'a> {
         let results = BTreeMap::from([(id, rules)]);
         let fileservers: Vec<_> = self.fleet.iter().map(|fileserver| fileserver.id).collect();
         if let Err(error) = restrictions::record(db, &results, &fileservers).await {
-            let error = &error as &dyn std::error::Error;
-            tracing::warn!(error, repository.id = %id, "cannot record a repository's restriction");
+            tracing::warn!(error = with_causes(&error), repository.id = %id, "cannot record a repository's restriction");
         }
     }
 }

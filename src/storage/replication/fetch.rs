@@ -6,6 +6,7 @@ use std::io;
 use trued_git::pktline::{self, DATA_BAND, PROGRESS_BAND, Packet, PktLineReader};
 use trued_model::fleet::ObjectFormat;
 use trued_runtime::body::ByteStream;
+use trued_runtime::telemetry::with_causes;
 
 /// Builds a protocol 2 fetch. With `done`, the response consists of the pack alone.
 pub fn fetch_request(format: ObjectFormat, wants: &[String], haves: &[String]) -> Vec<u8> {
@@ -36,10 +37,7 @@ pub fn pack_stream(response: ByteStream) -> ByteStream {
             Ok(Some(Packet::Flush)) => return Ok(None),
             Ok(None) => return Err(io::Error::other("the replica's pack is incomplete")),
             Err(error) => {
-                tracing::debug!(
-                    error = &error as &dyn std::error::Error,
-                    "cannot read the replica's pack"
-                );
+                tracing::debug!(error = with_causes(&error), "cannot read the replica's pack");
                 return Err(io::Error::other("the replica's pack is incomplete"));
             }
         };

@@ -23,6 +23,7 @@ use trued_model::id::FileserverId;
 use trued_model::rng::Rng;
 use trued_rpc::AgentClient;
 use trued_runtime::periodic::Ticker;
+use trued_runtime::telemetry::with_causes;
 
 use crate::balancer::FileserverSnapshot;
 use crate::failure_detector::{FailureDetector, LocalHealth, RequestOutcome, RequestRole};
@@ -327,8 +328,7 @@ pub async fn run_reporter(
             routing::record_observations(&db, &name, &rack, &observations),
         );
         if let Ok(Err(error)) = write.await {
-            let error = &error as &dyn std::error::Error;
-            tracing::debug!(error, "cannot record fileserver observations");
+            tracing::debug!(error = with_causes(&error), "cannot record fileserver observations");
         }
     }
 }

@@ -29,6 +29,7 @@ use trued_model::wire::{
     OperationProgress, ReplicaIdentity, ResyncRequest, RpcErrorCode, calls, scope,
 };
 use trued_rpc::{AgentClient, CallControl, CallError, stalled};
+use trued_runtime::telemetry::with_causes;
 
 use crate::stragglers::StragglerWait;
 
@@ -257,7 +258,7 @@ impl PushRecovery<'_> {
             }
             Err(error) => {
                 tracing::warn!(
-                    error = &error as &dyn std::error::Error,
+                    error = with_causes(&error),
                     fileserver.name = agent.name,
                     "cannot fence replica"
                 );
@@ -312,9 +313,8 @@ impl PushRecovery<'_> {
         trued_db::storage::prunes::inherit(self.database, repository.id, None, id)
             .await
             .inspect_err(|error| {
-                let error = error as &dyn std::error::Error;
                 tracing::warn!(
-                    error,
+                    error = with_causes(error),
                     fileserver.name = agent.name,
                     "cannot record a pending prune; leaving the replica out"
                 );
@@ -369,9 +369,8 @@ impl PushRecovery<'_> {
         match caught_up {
             Ok(response) => (response.checksum == takeover.new).then_some(id),
             Err(error) => {
-                let error = &error as &dyn std::error::Error;
                 tracing::warn!(
-                    error,
+                    error = with_causes(&error),
                     fileserver.name = agent.name,
                     "replica cannot catch up to a committed push"
                 );

@@ -16,6 +16,7 @@ use trued_model::id::FileserverId;
 use trued_model::rng::Rng;
 use trued_model::routing_rules::{Attributes, Reader, RuleSet, Tiers};
 use trued_runtime::periodic::Ticker;
+use trued_runtime::telemetry::with_causes;
 
 use crate::debug_rules::DebugRules;
 
@@ -64,13 +65,13 @@ impl RuleStore {
     async fn refresh(&self) {
         if let Err(error) = self.refresh_routing().await {
             tracing::debug!(
-                error = &error as &dyn std::error::Error,
+                error = with_causes(&error),
                 "cannot load routing rules; using the previous ones"
             );
         }
         if let Err(error) = self.debug.reload(&self.database).await {
             tracing::debug!(
-                error = &error as &dyn std::error::Error,
+                error = with_causes(&error),
                 "cannot load debug rules; using the previous ones"
             );
         }

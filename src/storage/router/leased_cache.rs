@@ -21,6 +21,7 @@ use trued_model::Timestamp;
 use trued_notify::RedisCache;
 use trued_runtime::clock::{DatabaseClock, TimeBounds};
 use trued_runtime::periodic::Ticker;
+use trued_runtime::telemetry::with_causes;
 
 /// Interval between samples of the database's clock, and between attempts to connect to Redis.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
@@ -63,7 +64,7 @@ impl LeaseStore {
     pub(crate) async fn refresh(&self) {
         if let Err(error) = self.read_database().await {
             tracing::debug!(
-                error = &error as &dyn std::error::Error,
+                error = with_causes(&error),
                 "cannot read the routing map's key or clock"
             );
         }

@@ -50,6 +50,7 @@ use trued_rpc::AgentClient;
 use trued_runtime::periodic::Ticker;
 use trued_runtime::shutdown::Shutdown;
 use trued_runtime::telemetry::metrics::Registry;
+use trued_runtime::telemetry::with_causes;
 use trued_runtime::tls::ServerCertificate;
 
 /// Interval between reports of a saturated router. Other routers write nothing.
@@ -269,7 +270,7 @@ async fn report_saturation(
         let Some(saturation) = limits.saturation() else { continue };
         let record = saturation::record(&db, &name, &saturation);
         if let Some(Err(error)) = stop.run_until_cancelled(record).await {
-            tracing::debug!(error = &error as &dyn std::error::Error, "cannot record saturation");
+            tracing::debug!(error = with_causes(&error), "cannot record saturation");
         }
     }
 }

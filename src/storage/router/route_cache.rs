@@ -25,6 +25,7 @@ use trued_db::error::format_chain;
 use trued_db::serving::routing::{self, Route};
 use trued_db::{Database, route_leases};
 use trued_runtime::periodic::Ticker;
+use trued_runtime::telemetry::with_causes;
 
 /// Number of cached repositories. Each takes about a kilobyte.
 const CAPACITY: usize = 50_000;
@@ -173,10 +174,7 @@ impl RouteCache {
         while ticker.tick(EXPIRY_INTERVAL).await {
             let expiry = route_leases::expire(&self.db);
             if let Some(Err(error)) = stop.run_until_cancelled(expiry).await {
-                tracing::debug!(
-                    error = &error as &dyn std::error::Error,
-                    "cannot delete expired route leases"
-                );
+                tracing::debug!(error = with_causes(&error), "cannot delete expired route leases");
             }
         }
     }

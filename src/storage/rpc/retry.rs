@@ -5,6 +5,7 @@ use super::{AgentClient, CallError, ErrorClass};
 use std::time::Duration;
 use tower::retry::budget::{Budget as _, TpsBudget};
 use trued_model::backoff::Backoff;
+use trued_runtime::telemetry::with_causes;
 
 const MAX_RETRIES: u32 = 3;
 const BACKOFF: Backoff = Backoff::uncapped(Duration::from_millis(200));
@@ -36,8 +37,7 @@ impl AgentClient {
                 Err(error)
                     if retry < MAX_RETRIES && is_retryable(&error) && self.budget.withdraw() =>
                 {
-                    let error = &error as &dyn std::error::Error;
-                    tracing::debug!(error, "retrying agent call");
+                    tracing::debug!(error = with_causes(&error), "retrying agent call");
                 }
                 result => return result,
             }

@@ -10,6 +10,7 @@ use trued_model::operator::Operator;
 use trued_model::permissions::Permissions;
 use trued_model::token::{ApiScope, GitScope, Scope, TokenKind, TokenScope};
 use trued_model::{Millis, Timestamp};
+use trued_runtime::telemetry::with_causes;
 
 use super::credentials::{USAGE_UPDATE_INTERVAL, ValidCredential};
 use crate::engine::transaction::{Transactional, Tx};
@@ -187,7 +188,7 @@ pub async fn authenticate_operator(db: &Database, hash: &[u8]) -> Result<Option<
     if token.is_usage_outdated()
         && let Err(error) = record_use(db, TokenKind::Api, hash).await
     {
-        tracing::debug!(error = &error as &dyn std::error::Error, "failed to record token use");
+        tracing::debug!(error = with_causes(&error), "failed to record token use");
     }
     Ok(Some(Operator { role: token.scope.role, name: token.name }))
 }

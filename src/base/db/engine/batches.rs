@@ -13,6 +13,7 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use trued_runtime::batcher::Batcher;
+use trued_runtime::telemetry::with_causes;
 
 use super::timeouts::CONNECTION_TIMEOUT;
 use crate::engine::transaction::{Tx, retry_conflicts};
@@ -146,11 +147,7 @@ fn batch_failed<T>(size: usize, error: DatabaseError) -> Vec<Answer<T>> {
     if size == 1 && !error.is_conflict() {
         return vec![Some(Err(error))];
     }
-    tracing::debug!(
-        error = &error as &dyn std::error::Error,
-        size,
-        "a batch failed; its members run alone"
-    );
+    tracing::debug!(error = with_causes(&error), size, "a batch failed; its members run alone");
     std::iter::repeat_with(|| None).take(size).collect()
 }
 

@@ -4,6 +4,7 @@ use super::shares::{Phase, Slot};
 use super::{Server, Transport};
 use crate::memory::{Account, MemoryError, Reservation};
 use crate::mtls::certificate_key;
+use crate::telemetry::with_causes;
 use axum::body::Body;
 use axum::extract::ConnectInfo;
 use axum::http::{HeaderValue, Request, Response, StatusCode, header};
@@ -115,7 +116,7 @@ pub(super) async fn serve(
         result = Box::pin(connection.run(&mut stream)) => result,
     };
     let Err(error) = result else { return };
-    tracing::debug!(%peer, error = &error as &dyn std::error::Error, "connection closed");
+    tracing::debug!(%peer, error = with_causes(&error), "connection closed");
 
     let is_truncated = match error {
         ConnectionError::Http(error) => error.is_user(),

@@ -10,6 +10,7 @@ use trued_backup::{BackupError, RepositoryBackup};
 use trued_model::id::RepositoryId;
 use trued_model::record::RepositoryRecord;
 use trued_object_store::Store;
+use trued_runtime::telemetry::with_causes;
 
 const CONCURRENT_READS: usize = 32;
 
@@ -69,5 +70,5 @@ async fn read_version(backup: RepositoryBackup) -> Option<(RepositoryId, i64)> {
 }
 
 fn log(error: &BackupError) {
-    tracing::warn!(error = error as &dyn std::error::Error, "cannot use the backup store");
+    tracing::warn!(error = with_causes(error), "cannot use the backup store");
 }

@@ -28,6 +28,7 @@ use trued_revisions::Definitions;
 use trued_runtime::clock;
 use trued_runtime::periodic::Ticker;
 use trued_runtime::telemetry::metrics::Registry;
+use trued_runtime::telemetry::with_causes;
 
 /// Samples younger than this are reused.
 const MIN_SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
@@ -81,7 +82,7 @@ impl SampleState {
         let failing_since = *self.failing_since.get_or_insert(now);
         if (failing_since..failing_since + FAILURE_GRACE_PERIOD).contains(&now) {
             tracing::debug!(
-                error = &error as &dyn std::error::Error,
+                error = with_causes(&error),
                 "failed to sample metrics from the database"
             );
             return Ok(());
@@ -127,7 +128,7 @@ impl MetricsSampler {
             self.last_locked_at.store(clock::now().as_millis(), Ordering::Relaxed);
             if let Err(error) = self.refresh(admin, &mut sample_state).await {
                 tracing::debug!(
-                    error = &error as &dyn std::error::Error,
+                    error = with_causes(&error),
                     "failed to sample metrics from the database"
                 );
             }

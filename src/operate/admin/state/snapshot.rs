@@ -17,6 +17,7 @@ use trued_model::id::FileserverId;
 use trued_model::{ByteSize, Timestamp};
 use trued_runtime::clock;
 use trued_runtime::periodic::Ticker;
+use trued_runtime::telemetry::with_causes;
 
 /// How long a count of findings, or a background sample of the metrics, is reused.
 pub(crate) const MAX_SAMPLE_AGE: Duration = Duration::from_secs(15);
@@ -178,8 +179,10 @@ impl StatusSnapshot {
             Err(error) => Err(error),
         };
         self.0.lock().repositories = counts.unwrap_or_else(|error| {
-            let error = &error as &dyn std::error::Error;
-            tracing::debug!(error, "failed to count repositories by availability");
+            tracing::debug!(
+                error = with_causes(&error),
+                "failed to count repositories by availability"
+            );
             None
         });
     }

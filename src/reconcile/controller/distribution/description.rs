@@ -17,6 +17,7 @@ use trued_model::wire::route::Empty;
 use trued_model::wire::{DescriptionUpdate, calls, description_digest, scope};
 use trued_rpc::AgentClient;
 use trued_runtime::recovery_key::RecoveryKeys;
+use trued_runtime::telemetry::with_causes;
 
 /// Timeout for reading one agent's copy. Short, because an API request waits for it.
 const READ_TIMEOUT: Duration = Duration::from_secs(3);
@@ -58,8 +59,7 @@ impl DescriptionDistributor {
     /// Updates agents that have reported another description than the expected one.
     pub(crate) async fn reconcile(self, targets: Vec<Endpoint>) {
         if let Err(error) = self.deliver_to(&targets).await {
-            let error = &error as &dyn std::error::Error;
-            tracing::warn!(error, "failed to describe the fleet");
+            tracing::warn!(error = with_causes(&error), "failed to describe the fleet");
         }
     }
 
@@ -132,8 +132,11 @@ impl DescriptionDistributor {
         let put = calls::PutDescription;
         let call = self.agents.send_within(put, agent, scope::Fileserver, update, WRITE_TIMEOUT);
         let Err(error) = call.await else { return true };
-        let error = &error as &dyn std::error::Error;
-        tracing::warn!(fileserver.name = agent.name, error, "failed to send the fleet description");
+        tracing::warn!(
+            fileserver.name = agent.name,
+            error = with_causes(&error),
+            "failed to send the fleet description"
+        );
         false
     }
 }

@@ -16,6 +16,7 @@ use trued_model::grant::{Component, Endpoint, Role};
 use trued_model::key::PublicKey;
 use trued_model::wire::{AgentStatus, RpcErrorCode, TrustedComponents};
 use trued_rpc::{AgentClient, CallError};
+use trued_runtime::telemetry::with_causes;
 
 /// Timeout for one update, including its database queries.
 const UPDATE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -109,8 +110,11 @@ impl KeyDistributor {
         };
         let name = &agent.name;
         if is_routine {
-            let error = &failure as &dyn std::error::Error;
-            tracing::debug!(fileserver.name = name, error, "trusted keys update not confirmed");
+            tracing::debug!(
+                fileserver.name = name,
+                error = with_causes(&failure),
+                "trusted keys update not confirmed"
+            );
         } else {
             let error = format_chain(&failure);
             tracing::warn!(fileserver.name = name, error, "failed to update the trusted keys");
@@ -120,7 +124,7 @@ impl KeyDistributor {
 
     async fn record(&self, agent: &Endpoint, error: Option<&str>) {
         if let Err(error) = key_updates::record(&self.database, &agent.name, error).await {
-            tracing::debug!(error = &error as &dyn std::error::Error, "cannot record a key update");
+            tracing::debug!(error = with_causes(&error), "cannot record a key update");
         }
     }
 

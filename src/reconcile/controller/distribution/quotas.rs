@@ -13,6 +13,7 @@ use trued_model::grant::Endpoint;
 use trued_model::traffic::{Account, QuotaOverride, overrides_digest};
 use trued_model::wire::{AgentStatus, calls, scope};
 use trued_rpc::AgentClient;
+use trued_runtime::telemetry::with_causes;
 
 /// The overrides at the last refresh.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -26,8 +27,7 @@ impl ExpectedQuotas {
     /// database does not replace a newer list.
     pub(crate) async fn read(db: &Database) -> Option<Self> {
         let rows = exceptions::of_kind(db, ExceptionKind::Quota).await.inspect_err(|error| {
-            let error = error as &dyn std::error::Error;
-            tracing::warn!(error, "failed to read quota overrides");
+            tracing::warn!(error = with_causes(error), "failed to read quota overrides");
         });
         let overrides: Arc<[_]> = rows.ok()?.into_iter().filter_map(quota_override).collect();
         Some(Self { digest: overrides_digest(&overrides), overrides })
@@ -43,8 +43,11 @@ impl ExpectedQuotas {
         let overrides = self.overrides.to_vec();
         let call = agents.send(calls::PutQuotaOverrides, &agent, scope::Fileserver, &overrides);
         if let Err(error) = call.await {
-            let error = &error as &dyn std::error::Error;
-            tracing::warn!(fileserver.name = agent.name, error, "failed to send quota overrides");
+            tracing::warn!(
+                fileserver.name = agent.name,
+                error = with_causes(&error),
+                "failed to send quota overrides"
+            );
         }
     }
 }

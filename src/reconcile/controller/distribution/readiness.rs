@@ -8,6 +8,7 @@ use trued_db::report::lag;
 use trued_model::fleet::{Fileserver, Health};
 use trued_model::wire::{AgentStatus, ReadinessReport, calls, scope};
 use trued_rpc::AgentClient;
+use trued_runtime::telemetry::with_causes;
 
 use crate::observe::assessment::InventoryState;
 
@@ -30,16 +31,22 @@ pub(crate) fn report(
             match lag::count_repairable(&db, id).await {
                 Ok(count) => report.stale_replicas = Some(count),
                 Err(error) => {
-                    let error = &error as &dyn std::error::Error;
-                    tracing::warn!(fileserver.name = agent.name, error, "readiness check failed");
+                    tracing::warn!(
+                        fileserver.name = agent.name,
+                        error = with_causes(&error),
+                        "readiness check failed"
+                    );
                     return;
                 }
             }
         }
         let call = agents.send(calls::PutReadiness, &agent, scope::Fileserver, &report);
         if let Err(error) = call.await {
-            let error = &error as &dyn std::error::Error;
-            tracing::warn!(fileserver.name = agent.name, error, "failed to report readiness");
+            tracing::warn!(
+                fileserver.name = agent.name,
+                error = with_causes(&error),
+                "failed to report readiness"
+            );
         }
     }
 }

@@ -18,6 +18,7 @@ use trued_goals::session::GoalEvaluator;
 use trued_model::humanize::format_count;
 use trued_model::id::RepositoryId;
 use trued_runtime::periodic::Ticker;
+use trued_runtime::telemetry::with_causes;
 
 use crate::ControllerContext;
 use crate::lease::LeaderLease;
@@ -54,8 +55,10 @@ pub(crate) async fn run(shared: Arc<ControllerContext>, stop: CancellationToken)
                 Some(Ok(true)) => rest = settings.interval / MAX_BATCHES_PER_INTERVAL,
                 Some(Ok(false)) | None => {}
                 Some(Err(error)) => {
-                    let error = &error as &dyn std::error::Error;
-                    tracing::warn!(error, "a batch of the background scan failed");
+                    tracing::warn!(
+                        error = with_causes(&error),
+                        "a batch of the background scan failed"
+                    );
                 }
             }
             rest = rest.max(start.elapsed() * REST_FACTOR);

@@ -19,6 +19,7 @@ use trued_model::goal::{GoalMode, GoalState, GoalStatus, NO_DATA_CODE};
 use trued_model::humanize::format_count;
 use trued_model::id::EvaluationId;
 use trued_model::{Millis, Timestamp};
+use trued_runtime::telemetry::with_causes;
 
 use super::candidate_set::{CandidateRefresher, RefreshError};
 use super::flood::FloodGuard;
@@ -105,8 +106,10 @@ async fn evaluate_in_span(
     let started_at = match shared.database.now().await {
         Ok(now) => now,
         Err(error) => {
-            let error = &error as &dyn std::error::Error;
-            tracing::warn!(error, "evaluation skipped: the database is unreachable");
+            tracing::warn!(
+                error = with_causes(&error),
+                "evaluation skipped: the database is unreachable"
+            );
             return EvaluationResult::DatabaseDown;
         }
     };
@@ -129,8 +132,10 @@ async fn evaluate_in_span(
                 match rows.open_after_timeout(evaluation).await {
                     Ok(_) => shared.trigger.dispatch(),
                     Err(error) => {
-                        let error = &error as &dyn std::error::Error;
-                        tracing::warn!(error, "failed to open findings after a timeout");
+                        tracing::warn!(
+                            error = with_causes(&error),
+                            "failed to open findings after a timeout"
+                        );
                     }
                 }
             }
@@ -329,8 +334,7 @@ async fn report_failure(
     let evaluation = record_failure(&shared.database, name, digest, started_at, elapsed, error)
         .await
         .inspect_err(|error| {
-            let error = error as &dyn std::error::Error;
-            tracing::warn!(error, "failed to record the evaluation failure");
+            tracing::warn!(error = with_causes(error), "failed to record the evaluation failure");
         })
         .ok()?;
     if request.before.as_ref().is_none_or(|before| before.failures == 0) {

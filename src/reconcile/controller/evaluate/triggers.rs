@@ -18,6 +18,7 @@ use trued_db::reconcile::circuit_breakers;
 use trued_goals::Goal;
 use trued_model::Timestamp;
 use trued_model::goal::{GoalEvent, GoalStatus};
+use trued_runtime::telemetry::with_causes;
 
 use crate::ControllerContext;
 
@@ -147,8 +148,7 @@ pub(crate) async fn run(shared: Arc<ControllerContext>, stop: CancellationToken)
             match poll(&shared, since).await {
                 Ok(started_at) => since = started_at - COMMIT_DELAY,
                 Err(error) => {
-                    let error = &error as &dyn std::error::Error;
-                    tracing::debug!(error, "failed to poll for events");
+                    tracing::debug!(error = with_causes(&error), "failed to poll for events");
                 }
             }
             poll_at = Instant::now() + shared.rng.jitter(POLL_INTERVAL);

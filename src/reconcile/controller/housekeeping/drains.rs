@@ -16,6 +16,7 @@ use trued_model::goal::GoalEvent;
 use trued_model::humanize::format_count;
 use trued_model::id::RepositoryId;
 use trued_runtime::periodic::Ticker;
+use trued_runtime::telemetry::with_causes;
 
 use crate::ControllerContext;
 use crate::lease::LeaderLease;
@@ -36,8 +37,10 @@ pub(crate) async fn run(shared: Arc<ControllerContext>, stop: CancellationToken)
         match result {
             Ok(next) => after = next,
             Err(error) => {
-                let error = &error as &dyn std::error::Error;
-                tracing::warn!(error, "failed to update drain progress or the usage of owners");
+                tracing::warn!(
+                    error = with_causes(&error),
+                    "failed to update drain progress or the usage of owners"
+                );
             }
         }
     }

@@ -10,6 +10,7 @@ use trued_db::storage::repositories::forking;
 use trued_model::Timestamp;
 use trued_model::push::UNDO_RETENTION_DAYS;
 use trued_runtime::periodic::Ticker;
+use trued_runtime::telemetry::with_causes;
 
 use crate::lease::LeaderLease;
 use crate::metrics::add;
@@ -67,16 +68,17 @@ async fn round(
         Ok(time) if time.allows_deletions() => time.now,
         Ok(_) => return false,
         Err(error) => {
-            let error = &error as &dyn std::error::Error;
-            tracing::warn!(error, "cannot read the database time; skipping this round of expiry");
+            tracing::warn!(
+                error = with_causes(&error),
+                "cannot read the database time; skipping this round of expiry"
+            );
             return false;
         }
     };
     if lease.ensure_held().await
         && let Err(error) = forking::forget_unused_bases(&shared.database).await
     {
-        let error = &error as &dyn std::error::Error;
-        tracing::warn!(error, "failed to forget unused bases");
+        tracing::warn!(error = with_causes(&error), "failed to forget unused bases");
     }
 
     let mut more = false;
@@ -115,8 +117,7 @@ async fn expire_routine(
         let (removed, next) = match result {
             Ok(result) => result,
             Err(error) => {
-                let error = &error as &dyn std::error::Error;
-                tracing::warn!(error, "failed to expire {}", kind.name());
+                tracing::warn!(error = with_causes(&error), "failed to expire {}", kind.name());
                 return false;
             }
         };
@@ -169,8 +170,7 @@ async fn expire_table(
         let removed = match history::expire(&shared.database, table, before, BATCH_SIZE).await {
             Ok(removed) => removed,
             Err(error) => {
-                let error = &error as &dyn std::error::Error;
-                tracing::warn!(error, "failed to expire {}", table.name());
+                tracing::warn!(error = with_causes(&error), "failed to expire {}", table.name());
                 return expired;
             }
         };

@@ -9,6 +9,7 @@ use trued_db::reconcile::clock_state::{self, SCHEDULES, TimeColumns};
 use trued_model::Timestamp;
 use trued_model::clock_state::Misdated;
 use trued_runtime::periodic::Ticker;
+use trued_runtime::telemetry::with_causes;
 
 use crate::lease::LeaderLease;
 use crate::{ControllerContext, clock_check};
@@ -29,8 +30,10 @@ pub(crate) async fn run(shared: Arc<ControllerContext>, stop: CancellationToken)
         if let Some(Err(error)) =
             stop.run_until_cancelled(round(&shared, &mut lease, &mut repeat_at)).await
         {
-            let error = &error as &dyn std::error::Error;
-            tracing::warn!(error, "cannot correct the times that a wrong clock recorded");
+            tracing::warn!(
+                error = with_causes(&error),
+                "cannot correct the times that a wrong clock recorded"
+            );
         }
         lease.release().await;
     }

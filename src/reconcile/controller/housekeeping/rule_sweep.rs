@@ -19,6 +19,7 @@ use trued_model::id::{FileserverId, RackId, RepositoryId};
 use trued_model::labels::Labels;
 use trued_model::placement::RuleResult;
 use trued_revisions::Definitions;
+use trued_runtime::telemetry::with_causes;
 
 use crate::ControllerContext;
 use crate::dispatch::placement_rules::share_sets;
@@ -46,8 +47,10 @@ async fn sweep_forever(shared: &ControllerContext, lease: &mut LeaderLease) {
     let mut sweep = RuleSweep::default();
     loop {
         let rest = sweep.take_turn(shared, lease).await.unwrap_or_else(|error| {
-            let error = &error as &dyn std::error::Error;
-            tracing::warn!(error, "failed to record the results of placement rules");
+            tracing::warn!(
+                error = with_causes(&error),
+                "failed to record the results of placement rules"
+            );
             PASS_INTERVAL
         });
         // The verdicts of a rule that was turned off must not wait for the rest to end.

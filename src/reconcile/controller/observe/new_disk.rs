@@ -10,6 +10,7 @@ use trued_db::topology::fileservers;
 use trued_model::fleet::{Fileserver, Health};
 use trued_model::id::FileserverId;
 use trued_rpc::AgentClient;
+use trued_runtime::telemetry::with_causes;
 
 use super::{GoalEvent, HeartbeatMonitor, InventoryState, root_changed};
 use crate::ControllerContext;
@@ -78,8 +79,11 @@ async fn accept(
             shared.trigger.raise(GoalEvent::ReplicaStale);
         }
         Err(error) => {
-            let error = &error as &dyn std::error::Error;
-            tracing::warn!(fileserver.name = name, error, "failed to accept a new disk");
+            tracing::warn!(
+                fileserver.name = name,
+                error = with_causes(&error),
+                "failed to accept a new disk"
+            );
         }
     }
 }

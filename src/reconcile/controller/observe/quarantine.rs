@@ -7,6 +7,7 @@ use trued_model::id::FileserverId;
 use trued_model::wire::query::QuarantineQuery;
 use trued_model::wire::{calls, scope};
 use trued_rpc::AgentClient;
+use trued_runtime::telemetry::with_causes;
 
 use super::inventory::CompareError;
 
@@ -22,8 +23,11 @@ pub(super) async fn sync(db: &Database, agents: &AgentClient, id: FileserverId, 
             tracing::info!(fileserver.name = target.name, new, "recorded quarantined replicas");
         }
         Err(error) => {
-            let error = &error as &dyn std::error::Error;
-            tracing::warn!(fileserver.name = target.name, error, "failed to list the quarantine");
+            tracing::warn!(
+                fileserver.name = target.name,
+                error = with_causes(&error),
+                "failed to list the quarantine"
+            );
         }
     }
 }

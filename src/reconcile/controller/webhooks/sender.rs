@@ -19,6 +19,7 @@ use trued_model::checksum::RefTarget;
 use trued_model::event::{EventQueue, FleetEventKind, GoalFilter};
 use trued_model::wire::push::RefCommand;
 use trued_runtime::periodic::Ticker;
+use trued_runtime::telemetry::with_causes;
 
 use super::client::DeliveryError;
 use super::{WebhookClient, WebhookDispatcher};
@@ -180,8 +181,11 @@ impl QueueSender {
 
     fn log_database_error(&self, error: &trued_db::DatabaseError) {
         // The pool monitor reports an outage, and a goal reports the delayed events.
-        let error = error as &dyn std::error::Error;
-        tracing::debug!(webhook = self.client.name, error, "failed to access the outbox");
+        tracing::debug!(
+            webhook = self.client.name,
+            error = with_causes(error),
+            "failed to access the outbox"
+        );
     }
 }
 

@@ -10,6 +10,7 @@ use trued_db::storage::replicas::{PackStats, ReplicaMeasurement, record};
 use trued_model::ByteSize;
 use trued_model::wire::{ChecksumRequest, VerifyResponse, calls};
 use trued_rpc::CallError;
+use trued_runtime::telemetry::with_causes;
 
 pub(super) async fn run(step: StepContext<'_>) -> StepResult {
     let (ctx, snapshot) = step.load_replica(RepositorySnapshot::require_replica).await?;
@@ -66,10 +67,7 @@ async fn update_identity(ctx: &ReplicaContext<'_>, snapshot: &RepositorySnapshot
         .send(calls::PutIdentity, &ctx.endpoints.destination, ctx.scope(), &snapshot.identity())
         .await;
     if let Err(error) = result {
-        tracing::debug!(
-            error = &error as &dyn std::error::Error,
-            "cannot update the replica's identity"
-        );
+        tracing::debug!(error = with_causes(&error), "cannot update the replica's identity");
     }
 }
 

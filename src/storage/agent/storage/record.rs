@@ -12,6 +12,7 @@ use trued_model::contents::RemovalMarker;
 use trued_model::id::RepositoryId;
 use trued_model::record::{PutRecordsResponse, RecordLineage, SignedRecord};
 use trued_model::wire::RpcError;
+use trued_runtime::telemetry::with_causes;
 
 /// Makes comparing and replacing a record atomic. It is never held during a sync.
 static RECORD_LOCK: Mutex<()> = Mutex::new(());
@@ -78,7 +79,7 @@ pub(crate) async fn write_all(
                 }
                 Ok(Delivered::NoReplica) => {}
                 Err(error) => {
-                    let error = &error as &dyn std::error::Error;
+                    let error = with_causes(&error);
                     let id = record.repository;
                     tracing::warn!(repository.id = id.0, error, "cannot store a repository record");
                     response.failed.push(id);

@@ -22,6 +22,7 @@ use trued_model::id::RepositoryId;
 use trued_model::push::RefListing;
 use trued_model::refusal::Refusal;
 use trued_model::wire::push::{RefName, RefSelection};
+use trued_runtime::telemetry::with_causes;
 
 /// How long replicas may disagree with the database while no push is open, as happens just after
 /// one ends.
@@ -71,7 +72,7 @@ async fn build_advertisement(
             Ok(Some(snapshot)) => snapshot,
             Ok(None) => return Err(Refusal::removed()),
             Err(error) => {
-                tracing::warn!(error = &error as &dyn std::error::Error, "cannot route push");
+                tracing::warn!(error = with_causes(&error), "cannot route push");
                 return Err(Refusal::unavailable(DATABASE_DOWN_MESSAGE.to_owned()));
             }
         };
@@ -101,8 +102,7 @@ async fn build_advertisement(
         let previous = waiting::pending_push(coordinator, repository)
             .await
             .inspect_err(|error| {
-                let error = error as &dyn std::error::Error;
-                tracing::debug!(error, "cannot check for an open push");
+                tracing::debug!(error = with_causes(error), "cannot check for an open push");
             })
             .unwrap_or_default();
         if let Some(previous) = previous {
@@ -134,8 +134,10 @@ pub(super) async fn is_database_behind(
     pushes::is_database_behind(&coordinator.database, repository)
         .await
         .inspect_err(|error| {
-            let error = error as &dyn std::error::Error;
-            tracing::debug!(error, "cannot check whether the database is behind");
+            tracing::debug!(
+                error = with_causes(error),
+                "cannot check whether the database is behind"
+            );
         })
         .unwrap_or(false)
 }

@@ -35,6 +35,7 @@ use trued_model::refusal::RefusalKind;
 use trued_model::wire::push::{RefCommand, RefName, RefSelection};
 use trued_model::write_gate::{Actor, Permit, Write};
 use trued_model::{ByteSize, Millis};
+use trued_runtime::telemetry::with_causes;
 
 /// Interval between checks whether another router's push has ended.
 const TURN_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -94,7 +95,7 @@ impl QueueStep {
 
 impl From<DatabaseError> for QueueOutcome {
     fn from(error: DatabaseError) -> Self {
-        tracing::warn!(error = &error as &dyn std::error::Error, "cannot open push");
+        tracing::warn!(error = with_causes(&error), "cannot open push");
         Self::Refused(Refusal::unavailable(DATABASE_DOWN_MESSAGE))
     }
 }

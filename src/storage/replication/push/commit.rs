@@ -26,6 +26,7 @@ use trued_model::wire::push::{FinishRequest, FinishResponse, PrepareRequest, Ref
 use trued_model::wire::route::Empty;
 use trued_model::wire::{calls, scope};
 use trued_rpc::CallError;
+use trued_runtime::telemetry::with_causes;
 
 /// Pause between renewals of a prepared push, and their timeout. An agent aborts the push after ten
 /// seconds without one.
@@ -154,10 +155,7 @@ impl PushTransaction<'_> {
                 Ok(true) => {}
                 Ok(false) => return,
                 Err(error) => {
-                    tracing::warn!(
-                        error = &error as &dyn std::error::Error,
-                        "cannot renew push lease"
-                    );
+                    tracing::warn!(error = with_causes(&error), "cannot renew push lease");
                 }
             }
         }
@@ -251,9 +249,8 @@ impl PushTransaction<'_> {
                 Ok(vote) => Ballot::Cast(vote),
                 Err(error) => {
                     disk_faults.extend(error.disk_fault());
-                    let error = &error as &dyn std::error::Error;
                     tracing::warn!(
-                        error,
+                        error = with_causes(&error),
                         fileserver.id = %id,
                         push.id = self.open.id,
                         "replica did not vote"
@@ -363,9 +360,8 @@ impl PushTransaction<'_> {
                 }
                 Ok(_) => {}
                 Err(error) => {
-                    let error = &error as &dyn std::error::Error;
                     tracing::warn!(
-                        error,
+                        error = with_causes(&error),
                         fileserver.id = %id,
                         push.id = self.open.id,
                         "replica did not commit"
@@ -421,9 +417,8 @@ impl PushTransaction<'_> {
                 Ok(Ok(written)) => return Some(written),
                 // Log only the first error. Retries fail for the same reason.
                 Ok(Err(error)) if std::mem::take(&mut is_first) => {
-                    let error = &error as &dyn std::error::Error;
                     tracing::warn!(
-                        error,
+                        error = with_causes(&error),
                         push.id = self.open.id,
                         "cannot record push outcome; retrying"
                     );
@@ -451,7 +446,7 @@ impl PushTransaction<'_> {
                 CommitOutcome::Unknown(format!("{reason}; {UNKNOWN_OUTCOME_HINT}"))
             }
             Err(error) => {
-                tracing::warn!(error = &error as &dyn std::error::Error, "push recovery failed");
+                tracing::warn!(error = with_causes(&error), "push recovery failed");
                 CommitOutcome::in_doubt()
             }
         }

@@ -9,6 +9,7 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use trued_db::serving::pushes::{self, BlockingPush};
 use trued_model::id::RepositoryId;
 use trued_model::wire::push::HUNG_DISK_TIMEOUT;
+use trued_runtime::telemetry::with_causes;
 
 use super::PushCoordinator;
 
@@ -71,8 +72,10 @@ impl<'a> QueueDeadline<'a> {
                     }
                 }
                 Ok(Err(error)) => {
-                    let error = &error as &dyn std::error::Error;
-                    tracing::debug!(error, "cannot check whether the open push renewed its lease");
+                    tracing::debug!(
+                        error = with_causes(&error),
+                        "cannot check whether the open push renewed its lease"
+                    );
                 }
                 // The deadline passed during the query.
                 Err(_) => {}

@@ -10,6 +10,7 @@ use trued_model::id::RepositoryId;
 use trued_model::lfs::LfsState;
 use trued_model::refusal::Refusal;
 use trued_model::wire::push::LfsPointer;
+use trued_runtime::telemetry::with_causes;
 
 use super::DATABASE_DOWN_MESSAGE;
 
@@ -24,7 +25,7 @@ pub(super) async fn check(
     pointers: BTreeSet<LfsPointer>,
 ) -> Result<(), Refusal> {
     let missing = missing_paths(db, id, pointers).await.map_err(|error| {
-        tracing::warn!(error = &error as &dyn std::error::Error, "cannot look up LFS objects");
+        tracing::warn!(error = with_causes(&error), "cannot look up LFS objects");
         Refusal::unavailable(DATABASE_DOWN_MESSAGE)
     })?;
     if missing.is_empty() {

@@ -29,6 +29,7 @@ use trued_model::wire::push::{RefCommand, RefMove};
 use trued_model::write_gate::{Actor, Write};
 use trued_runtime::body::{ByteStream, drain, drain_up_to};
 use trued_runtime::memory::{Reservation, hold};
+use trued_runtime::telemetry::with_causes;
 
 pub(super) mod first_push;
 pub(super) mod submit;
@@ -65,7 +66,7 @@ async fn receive(
         Ok(Some(snapshot)) => snapshot,
         Ok(None) => return Err(Refusal::removed()),
         Err(error) => {
-            tracing::warn!(error = &error as &dyn std::error::Error, "cannot route push");
+            tracing::warn!(error = with_causes(&error), "cannot route push");
             let refusal = Refusal::unavailable(DATABASE_DOWN_MESSAGE);
             return reject_unavailable(coordinator, &context.client, refusal, body).await;
         }

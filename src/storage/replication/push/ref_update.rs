@@ -27,6 +27,7 @@ use trued_model::push::{HEAD, INITIAL_HEAD, RefListing, RefUpdateError, RejectRe
 use trued_model::wire::push::{RefCommand, RefName, RefSelection};
 use trued_model::write_gate::{Actor, Permit};
 use trued_runtime::body::{ByteStream, drain};
+use trued_runtime::telemetry::with_causes;
 
 /// Each ref in request order, with its rejection reason if any.
 pub type RefUpdateResults = Vec<(RefName, Option<String>)>;
@@ -189,7 +190,7 @@ pub(super) async fn read_snapshot(
         Ok(Some(snapshot)) => Ok(snapshot),
         Ok(None) => Err(RefUpdateError::NotFound),
         Err(error) => {
-            tracing::warn!(error = &error as &dyn std::error::Error, "cannot route ref update");
+            tracing::warn!(error = with_causes(&error), "cannot route ref update");
             Err(RefUpdateError::DatabaseDown)
         }
     }

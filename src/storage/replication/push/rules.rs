@@ -14,6 +14,7 @@ use trued_model::branch_rules::{BranchRules, RepositoryRules};
 use trued_model::fleet::Repository;
 use trued_model::id::RepositoryId;
 use trued_model::labels::Labels;
+use trued_runtime::telemetry::with_causes;
 
 /// The message for a push whose rules are unknown.
 const UNREADABLE_MESSAGE: &str = "cannot read the branch rules: try again, or tell an operator";
@@ -37,7 +38,7 @@ impl PushCoordinator {
         snapshot: &PushSnapshot,
     ) -> Result<RepositoryRules, &'static str> {
         self.select_rules(&snapshot.repository, snapshot.rules_version).await.map_err(|error| {
-            tracing::warn!(error = &error as &dyn std::error::Error, "cannot read branch rules");
+            tracing::warn!(error = with_causes(&error), "cannot read branch rules");
             UNREADABLE_MESSAGE
         })
     }

@@ -17,6 +17,7 @@ use trued_model::wire::push::RefSelection;
 use trued_model::write_gate::{self, Actor, Permit, Write};
 use trued_rpc::CallError;
 use trued_runtime::memory::{Account, MemoryError, Reservation};
+use trued_runtime::telemetry::with_causes;
 
 /// Delay before also requesting the refs from the next replica.
 const HEDGE_DELAY: Duration = Duration::from_secs(1);
@@ -187,8 +188,11 @@ impl PushSnapshot {
         let agent = &replica.endpoint;
         let timeout = coordinator.settings.list_refs_timeout;
         let log = |error: &CallError| {
-            let error = error as &dyn std::error::Error;
-            tracing::info!(error, fileserver.name = agent.name, "cannot list refs of replica");
+            tracing::info!(
+                error = with_causes(error),
+                fileserver.name = agent.name,
+                "cannot list refs of replica"
+            );
         };
 
         let response = coordinator.agents.request_refs(agent, id, client, selection, timeout).await;
@@ -217,8 +221,7 @@ impl PushSnapshot {
         let latest = repositories::by_id(&coordinator.database, id)
             .await
             .inspect_err(|error| {
-                let error = error as &dyn std::error::Error;
-                tracing::debug!(error, "cannot read the latest checksum");
+                tracing::debug!(error = with_causes(error), "cannot read the latest checksum");
             })
             .ok()
             .flatten()?;

@@ -20,6 +20,7 @@ use trued_model::wire::push::{RefCommand, RefSelection};
 use trued_model::wire::read::InspectRequest;
 use trued_model::write_gate::Permit;
 use trued_runtime::body::ByteStream;
+use trued_runtime::telemetry::with_causes;
 
 /// Returns whether each update from an old to a new object was forced. Makes one call to one
 /// replica. The result is empty if that call fails.
@@ -36,9 +37,8 @@ pub async fn find_forced(
     response
         .map(|response| response.forced)
         .inspect_err(|error| {
-            let error = error as &dyn std::error::Error;
             tracing::debug!(
-                error,
+                error = with_causes(error),
                 fileserver.name = replica.endpoint.name,
                 "cannot check for forced updates"
             );

@@ -44,6 +44,7 @@ use trued_model::wire::route::Empty;
 use trued_model::wire::{RpcErrorCode, calls, scope};
 use trued_rpc::{CallControl, CallError, UnreadIngest};
 use trued_runtime::body::ByteStream;
+use trued_runtime::telemetry::with_causes;
 
 /// Extra time given to a replica marked offline after a quorum has responded. The mark may be out
 /// of date.
@@ -324,8 +325,7 @@ impl PackUpload {
             coordinator.record_try(&participant.replica, "late", RequestOutcome::Inconclusive);
         }
         for (id, error) in failed {
-            let error = error as &dyn std::error::Error;
-            tracing::info!(error, fileserver.id = %id, "replica excluded from push");
+            tracing::info!(error = with_causes(error), fileserver.id = %id, "replica excluded from push");
         }
 
         let missing_objects = replicas_missing_objects(&results, failed, self.needed);
@@ -644,7 +644,7 @@ async fn begin_ingest(
             if error.over_share_message().is_none() {
                 trued_runtime::warn_or_info!(
                     error.is_fileserver_fault(),
-                    error = &error as &dyn std::error::Error,
+                    error = with_causes(&error),
                     fileserver.name = replica.endpoint.name,
                     "replica did not accept push"
                 );
@@ -678,8 +678,7 @@ pub(super) fn discard_staged(
             )
         });
         for error in join_all(discards).await.into_iter().filter_map(Result::err) {
-            let error = &error as &dyn std::error::Error;
-            tracing::debug!(error, "cannot discard staged objects");
+            tracing::debug!(error = with_causes(&error), "cannot discard staged objects");
         }
     });
 }
@@ -737,9 +736,8 @@ fn flag_for_verification(
         for fileserver in fileservers {
             let flagged = inventory::request_verification(&shared.database, id, fileserver).await;
             if let Err(error) = flagged {
-                let error = &error as &dyn std::error::Error;
                 tracing::warn!(
-                    error,
+                    error = with_causes(&error),
                     fileserver.id = %fileserver,
                     "cannot flag a replica with missing objects for verification"
                 );

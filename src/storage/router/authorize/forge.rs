@@ -20,6 +20,7 @@ use trued_model::client::MAX_USER_CHARS;
 use trued_model::id::RepositoryId;
 use trued_model::operator::Operator;
 use trued_runtime::http::{TrustedRoots, client_builder};
+use trued_runtime::telemetry::with_causes;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -122,10 +123,7 @@ impl ForgeAuthorizer {
             },
             Err(error) => {
                 let error = error.without_url();
-                tracing::warn!(
-                    error = &error as &dyn std::error::Error,
-                    "authorizer request failed"
-                );
+                tracing::warn!(error = with_causes(&error), "authorizer request failed");
                 AuthDecision::Unavailable
             }
         }

@@ -21,6 +21,7 @@ use trued_model::ByteSize;
 use trued_model::wire::read::ReadService;
 use trued_runtime::body::ByteStream;
 use trued_runtime::memory::{Account, MemoryError};
+use trued_runtime::telemetry::with_causes;
 
 use crate::authorize::{Access, ClientCredentials};
 use crate::service::{GitCall, GitError, GitRequest, GitResponse, GitService, LfsCall, LfsRequest};
@@ -107,7 +108,7 @@ pub(crate) async fn run(
     let mut bridge = Bridge { service, session, output: &mut output, stderr: &mut stderr };
     let Err(error) = bridge.serve(Input::new(input)).await else { return 0 };
     tracing::debug!(
-        error = &error as &dyn std::error::Error,
+        error = with_causes(&error),
         repository.name = %bridge.session.name,
         "SSH session failed"
     );

@@ -19,6 +19,7 @@ use trued_model::finding::{FindingState, Violation};
 use trued_model::goal::{GoalState, SubjectKind};
 use trued_model::id::EvaluationId;
 use trued_model::step::Step;
+use trued_runtime::telemetry::with_causes;
 
 use crate::engine::transaction::{Tx, retry_conflicts};
 use crate::reconcile::{circuit_breakers, goals};
@@ -368,7 +369,7 @@ async fn open_remaining(mut tx: Tx, params: &MergeParams, open_context: &OpenCon
         Ok(opened) => opened,
         Err(error) => {
             tracing::warn!(
-                error = &error as &dyn std::error::Error,
+                error = with_causes(&error),
                 "opened only the most urgent findings; the next evaluation will open the rest"
             );
             return 0;
@@ -376,7 +377,7 @@ async fn open_remaining(mut tx: Tx, params: &MergeParams, open_context: &OpenCon
     };
     if let Err(error) = clean_up(tx, opened).await {
         tracing::warn!(
-            error = &error as &dyn std::error::Error,
+            error = with_causes(&error),
             "failed to analyze findings after a bulk insert"
         );
     }

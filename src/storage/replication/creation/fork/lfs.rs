@@ -14,6 +14,7 @@ use trued_model::wire::calls;
 use trued_object_store::StoreError;
 use trued_object_store::lfs::{LfsListing, LfsObject, LfsOid, LfsStore};
 use trued_runtime::memory::{MemoryBudget, Reservation};
+use trued_runtime::telemetry::with_causes;
 
 use super::ForkError;
 use crate::creation::RepositoryCreator;
@@ -111,8 +112,11 @@ impl LfsCopy<'_> {
             match self.creator.agents.call(calls::FindLfsPointers, &agent, self.fork, &oids).await {
                 Ok(reached) => return Ok(reached),
                 Err(error) => {
-                    let error = &error as &dyn std::error::Error;
-                    tracing::warn!(error, fileserver.name = agent.name, "cannot find LFS pointers");
+                    tracing::warn!(
+                        error = with_causes(&error),
+                        fileserver.name = agent.name,
+                        "cannot find LFS pointers"
+                    );
                 }
             }
         }

@@ -21,6 +21,7 @@ use trued_model::wire::{
 use trued_rpc::{CallControl, CallError};
 use trued_runtime::body::with_idle_timeout;
 use trued_runtime::memory::Reservation;
+use trued_runtime::telemetry::with_causes;
 
 use super::{ForkError, PendingFork, refs};
 use crate::creation::CreateError;
@@ -235,6 +236,9 @@ fn is_source_fault(error: &CallError) -> bool {
 }
 
 fn log_failure(on: &Fileserver, error: &CallError) {
-    let error = error as &dyn std::error::Error;
-    tracing::warn!(error, fileserver.name = on.name, "cannot create a replica of a fork");
+    tracing::warn!(
+        error = with_causes(error),
+        fileserver.name = on.name,
+        "cannot create a replica of a fork"
+    );
 }

@@ -20,6 +20,7 @@ use trued_model::id::RepositoryId;
 use trued_model::refname::is_valid_ref;
 use trued_model::refusal::Refusal;
 use trued_runtime::body::ByteStream;
+use trued_runtime::telemetry::with_causes;
 
 /// Serves `git-receive-pack` for a missing repository. Awaits `create`, which must create a SHA-1
 /// repository, only for a real push.
@@ -101,7 +102,7 @@ async fn read_created(
         }
         Ok(_) => Err(Refusal::invalid("the repository changed concurrently: try again")),
         Err(error) => {
-            tracing::warn!(error = &error as &dyn std::error::Error, "cannot route push");
+            tracing::warn!(error = with_causes(&error), "cannot route push");
             Err(Refusal::unavailable(DATABASE_DOWN_MESSAGE))
         }
     }

@@ -23,6 +23,7 @@ use trued_model::refusal::Refusal;
 use trued_model::refusal::RefusalKind;
 use trued_model::wire::push::RefCommand;
 use trued_runtime::body::ByteStream;
+use trued_runtime::telemetry::with_causes;
 
 /// A ref update and its objects.
 #[derive(Debug, Clone)]
@@ -62,7 +63,7 @@ async fn push(
     let snapshot = match PushSnapshot::read(coordinator, context.repository).await {
         Ok(snapshot) => snapshot.ok_or_else(Refusal::removed)?,
         Err(error) => {
-            tracing::warn!(error = &error as &dyn std::error::Error, "cannot route push");
+            tracing::warn!(error = with_causes(&error), "cannot route push");
             return Err(refuse(Refusal::unavailable(DATABASE_DOWN_MESSAGE)));
         }
     };

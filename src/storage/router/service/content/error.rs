@@ -9,6 +9,7 @@ use trued_replication::creation::CreateError;
 use trued_replication::creation::fork::ForkError;
 use trued_replication::reads::ReadError;
 use trued_runtime::memory::MemoryError;
+use trued_runtime::telemetry::with_causes;
 
 use crate::service::GitError;
 
@@ -96,7 +97,7 @@ impl From<MemoryError> for ContentError {
 impl From<DatabaseError> for ContentError {
     /// Logs the error, which clients must not see.
     fn from(error: DatabaseError) -> Self {
-        tracing::warn!(error = &error as &dyn std::error::Error, "content request failed");
+        tracing::warn!(error = with_causes(&error), "content request failed");
         Self::unavailable("the database is down: try again")
     }
 }

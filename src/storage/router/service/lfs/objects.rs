@@ -19,6 +19,7 @@ use trued_object_store::StoreError;
 use trued_object_store::lfs::{LfsCondition, LfsObject, LfsOid, LfsStore};
 use trued_runtime::body::with_recheck;
 use trued_runtime::body::{ByteStream, with_idle_timeout};
+use trued_runtime::telemetry::with_causes;
 
 use super::{PURGED_MESSAGE, database_error};
 use crate::authorize::Access;
@@ -360,7 +361,7 @@ fn purged() -> GitError {
 async fn best_effort<T>(query: impl Future<Output = trued_db::Result<T>>) -> Option<T> {
     let result = timeout(DATABASE_TIMEOUT, query).await.ok()?;
     if let Err(error) = &result {
-        tracing::debug!(error = error as &dyn std::error::Error, "LFS records are unavailable");
+        tracing::debug!(error = with_causes(error), "LFS records are unavailable");
     }
     result.ok()
 }
