@@ -74,6 +74,14 @@ fn stored_lfs_pointer_needs_its_object_to_enter_a_tip() {
     let change = json!({ "changes": [{ "name": "refs/heads/new", "old": null, "new": older }] });
     let (_, result) = post(&up, "/api/v1/repositories/ann%2Fsite/refs", &change);
     assert!(result.to_string().contains("lacks the LFS objects of a.bin"), "{result}");
+
+    // A tip that already lacks the object can still be continued.
+    up.run_ok(&["repo", "label", "ann/site", "external-lfs"]);
+    git_client_ok(&source, &["push", &url, "merged"]);
+    up.run_ok(&["repo", "label", "ann/site", "external-lfs-"]);
+    git(&source, &["commit", "-q", "--allow-empty", "-m", "fix"]);
+    git_client_ok(&source, &["push", &url, "merged:refs/heads/hotfix", "merged"]);
+    assert!(!git_client(&source, &["push", &url, "merged:main"]).status.success());
 }
 
 /// Commits a tree that has so many entries at each level, from the innermost to the root.

@@ -16,6 +16,8 @@ use crate::{Declined, ObjectStore};
 /// Changed entries that one [`TreeDiff`] looks at, which take about 0.1 s.
 const MAX_VISITS: usize = 50_000;
 const MAX_FILES: usize = 1_000;
+/// Commits between a new ref and the tip that it starts from.
+const MAX_COMMITS: usize = 1_000;
 
 /// The files to look for.
 #[derive(Debug, Clone)]
@@ -23,8 +25,7 @@ pub struct FileFilter<T> {
     pub sizes: std::ops::RangeInclusive<usize>,
     /// Returns `None` for a file that is of no interest.
     pub parse: fn(&[u8]) -> Option<T>,
-    /// Nothing is found if a file of this name is in the root of a new tip, or of a default branch
-    /// that the push leaves alone.
+    /// Nothing is found if a new tip or the default branch has a file of this name in its root.
     pub unless: &'static [u8],
 }
 
@@ -35,6 +36,8 @@ pub struct TipChanges {
     pub updates: Vec<(Option<String>, String)>,
     /// The tip of the default branch before the push.
     pub head: Option<String>,
+    /// The values of existing refs. A new ref that starts from one has that as its old tip.
+    pub others: Vec<String>,
 }
 
 /// Returns the paths and contents of the files that are in the tree of a new tip, but in neither
@@ -48,12 +51,15 @@ pub fn find_new_files<T>(
     let mut search = TreeDiff::new(store);
     // Most pushes have no such file, and pay for one comparison.
     let mut confirmation = None;
+    let others: HashSet<_> = changes.others.iter().filter_map(|tip| search.commit(tip)).collect();
     let mut found = Vec::new();
     for (old, new) in &changes.updates {
         let Some(tip) = search.root(new) else { continue };
+        let old = old.clone().or_else(|| search.starting_point(new, &others));
         let bases = old.iter().chain(&changes.head);
         let nearest = bases.clone().find_map(|base| search.root(base));
-        let mut files = search.matching_files(tip, nearest, filter, MAX_FILES - found.len());
+        let mut files = search.matching_files(tip, nearest, filter);
+        let count = files.len();
         for base in bases {
             if !files.is_empty() {
                 let diff = confirmation.get_or_insert_with(|| TreeDiff::new(store));
@@ -61,18 +67,22 @@ pub fn find_new_files<T>(
                 files.retain(|(file, _)| gained.contains(&file.id));
             }
         }
+        if files.len() < count {
+            // What this ref already had may be new to the next one.
+            search.seen.clear();
+        }
         found.extend(files.into_iter().map(|(file, content)| (file.path, content)));
     }
+    found.truncate(MAX_FILES);
     if !found.is_empty() && is_exempt(store, changes, filter.unless) {
         found.clear();
     }
     found
 }
 
-fn is_exempt(store: &ObjectStore, TipChanges { updates, head }: &TipChanges, name: &[u8]) -> bool {
-    let kept_head = head.iter().filter(|_| updates.iter().all(|(old, _)| old != head));
+fn is_exempt(store: &ObjectStore, changes: &TipChanges, name: &[u8]) -> bool {
     let mut diff = TreeDiff::new(store);
-    kept_head.chain(updates.iter().map(|(_, new)| new)).any(|tip| {
+    changes.head.iter().chain(changes.updates.iter().map(|(_, new)| new)).any(|tip| {
         let Some(tree) = diff.root(tip).and_then(|id| diff.reader.read(id).ok()) else {
             return false;
         };
@@ -99,21 +109,35 @@ impl<'a> TreeDiff<'a> {
         Self { reader: StoreReader::new(store), seen: HashSet::new(), visits: 0 }
     }
 
-    /// Returns the tree of a commit, which may be behind tags.
-    fn root(&mut self, tip: &str) -> Option<ObjectId> {
-        let hash = self.reader.hash;
-        let peeled = self.reader.peel(parse_id(tip.as_bytes(), hash).ok()?).ok()?;
-        let (commit, Kind::Commit) = peeled else { return None };
-        Some(Commit::parse(&self.reader.read(commit).ok()?.data, hash).ok()?.tree)
+    /// Returns the commit that a ref's value names, which may be behind tags.
+    fn commit(&mut self, tip: &str) -> Option<ObjectId> {
+        let id = parse_id(tip.as_bytes(), self.reader.hash).ok()?;
+        let (peeled, kind) = self.reader.peel(id).ok()?;
+        (kind == Kind::Commit).then_some(peeled)
     }
 
-    /// Returns up to `limit` changed files that pass the filter and that no earlier call returned.
+    fn root(&mut self, tip: &str) -> Option<ObjectId> {
+        let commit = self.commit(tip)?;
+        Some(Commit::parse(&self.reader.read(commit).ok()?.data, self.reader.hash).ok()?.tree)
+    }
+
+    /// Follows first parents from `tip` to one of `others`.
+    fn starting_point(&mut self, tip: &str, others: &HashSet<ObjectId>) -> Option<String> {
+        let start = self.commit(tip).filter(|_| !others.is_empty());
+        let first_parent = |id: &ObjectId| {
+            let commit = self.reader.read(*id).ok()?;
+            Commit::parse(&commit.data, self.reader.hash).ok()?.parents.first().copied()
+        };
+        let mut history = std::iter::successors(start, first_parent).take(MAX_COMMITS);
+        history.find(|id| others.contains(id)).map(|id| id.to_string())
+    }
+
+    /// Returns the changed files that pass the filter and that no earlier call returned.
     fn matching_files<T>(
         &mut self,
         tree: ObjectId,
         base: Option<ObjectId>,
         filter: &FileFilter<T>,
-        limit: usize,
     ) -> Vec<(ChangedFile, T)> {
         let changed = self.changed_files(tree, base);
         let parse = |file: ChangedFile| {
@@ -121,7 +145,7 @@ impl<'a> TreeDiff<'a> {
             let blob = filter.sizes.contains(&size).then(|| self.reader.read(file.id))?.ok()?;
             Some((file, (filter.parse)(&blob.data)?))
         };
-        changed.into_iter().filter_map(parse).take(limit).collect()
+        changed.into_iter().filter_map(parse).collect()
     }
 
     /// Returns the blobs of `tree` that the commit `base` has neither at that path, nor at one that

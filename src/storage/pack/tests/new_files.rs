@@ -13,8 +13,13 @@ fn found(repository: &Repository, old: Option<&str>, new: &str, head: Option<&st
     let changes = TipChanges {
         updates: vec![(old.map(str::to_owned), new.to_owned())],
         head: head.map(str::to_owned),
+        others: Vec::new(),
     };
-    let files = find_new_files(&repository.store(), &changes, &FILTER);
+    paths(repository, &changes)
+}
+
+fn paths(repository: &Repository, changes: &TipChanges) -> String {
+    let files = find_new_files(&repository.store(), changes, &FILTER);
     let paths: Vec<_> = files.iter().map(|(path, ())| str::from_utf8(path).unwrap()).collect();
     paths.join(" ")
 }
@@ -45,8 +50,23 @@ fn only_files_that_the_push_adds_to_its_tip_are_found() {
         let exempt = commit(&added, &file("exempt", 1));
         assert_eq!(update(&exempt), "");
         assert_eq!(create(&first, &exempt), "", "the default branch exempts older commits");
-        assert_eq!(found(&repository, Some(&exempt), &first, Some(&exempt)), "gone");
     }
+}
+
+#[test]
+fn each_ref_is_compared_with_the_tip_that_it_continues() {
+    let repository = Repository::new(HashKind::Sha1);
+    let main = repository.commit("main", "");
+    let side = repository.commit("side", &format!("from {main}\n{}", file("a", 1)));
+    let renamed = repository.commit("side", &format!("from {side}\nR a b\n"));
+    let found = |olds: &[Option<&String>]| {
+        let updates = olds.iter().map(|old| (old.cloned(), renamed.clone())).collect();
+        let changes = TipChanges { updates, head: Some(main.clone()), others: vec![side.clone()] };
+        paths(&repository, &changes)
+    };
+    assert_eq!(found(&[Some(&side)]), "");
+    assert_eq!(found(&[None]), "", "a new ref continues the tip that it starts from");
+    assert_eq!(found(&[Some(&side), Some(&main)]), "b");
 }
 
 #[test]

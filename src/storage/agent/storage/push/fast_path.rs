@@ -18,7 +18,7 @@ use trued_pack::{MAX_PUSH_BYTES, Push, Update};
 use trued_runtime::memory::{self, MemoryBudget};
 
 use super::ancestry;
-use super::commands::{is_branch, new_object, tip_changes};
+use super::commands::{MAX_COMMANDS, is_branch, new_object, tip_changes};
 use crate::disk;
 use crate::pack_checker::{AcceptedPush, PackChecker, PushQuestions};
 use crate::ref_cache::{RefCache, RefSource, Reread};
@@ -26,8 +26,6 @@ use crate::space::{Reservation, SpaceTracker};
 use crate::storage::packs;
 use crate::store::{OperationContext, ReplicaStore};
 
-/// Git checks a push that has more commands or moves than this.
-pub(super) const MAX_COMMANDS: usize = 1_000;
 /// Maximum number of other branches whose tips the checker receives as known to be connected.
 const MAX_OTHER_TIPS: usize = 64;
 /// First capacity of the buffer, which holds most pushes.
@@ -183,7 +181,7 @@ impl FastPath {
         };
         let questions = PushQuestions {
             pairs: self.pairs.clone(),
-            tip_changes: self.finds_lfs_pointers.then(|| tip_changes(&self.commands, &refs)),
+            tip_changes: self.finds_lfs_pointers.then(|| tip_changes(&self.commands, &refs, [])),
         };
         Some((push, questions))
     }

@@ -19,12 +19,13 @@ use tokio::io::{AsyncRead, AsyncReadExt as _};
 use trued_git::UsageMeter;
 use trued_git::pack::PackHeader;
 use trued_model::ByteSize;
+use trued_model::hidden_refs::HiddenRefs;
 use trued_model::id::RepositoryId;
 use trued_model::wire::RpcError;
-use trued_model::wire::push::{IngestRequest, IngestResult, LfsPointer, RefSelection};
+use trued_model::wire::push::{IngestRequest, IngestResult, LfsPointer, RefCommand, RefSelection};
 
 use super::commands::tip_changes;
-use super::fast_path::{FastPath, MAX_COMMANDS, PackStart, StagedPack};
+use super::fast_path::{FastPath, PackStart, StagedPack};
 use super::staged::{CheckedValues, StagedObjects, upload_error};
 use super::{ancestry, connectivity};
 use crate::ref_cache::RefSource;
@@ -50,13 +51,18 @@ pub async fn ingest(
         let start = PackStart::read(&mut pack, request, work).await;
         begin(store, id, name, request, start.map_err(|error| upload_error(&error))?).await
     });
-    let Begun { mut staged, start, is_accepted, ancestors, lfs_pointers } =
+    let Begun { mut staged, start, is_accepted, ancestors, mut lfs_pointers } =
         begun.await.ok_or_else(errors::cancelled)??;
     if is_accepted {
         staged.checked = CheckedValues::new(&request.commands, &[]);
         staged.bytes = ByteSize::from_usize(start.bytes.len());
         let objects = PackHeader::parse(&start.bytes).map_or(0, |header| header.objects.into());
         let ancestry = ancestry::check(store, &staged, &request.moves, &ancestors, work).await;
+        // The fast path does not list the refs, so it cannot tell where a new one starts.
+        if !lfs_pointers.is_empty() && creates_refs(request) {
+            lfs_pointers =
+                find_lfs_pointers(store, id, &staged, request).await.unwrap_or(lfs_pointers);
+        }
         let sizes = staged.measure().await?;
         let result = IngestResult {
             bytes: staged.bytes,
@@ -98,6 +104,10 @@ pub async fn ingest(
     Ok((staged, result))
 }
 
+fn creates_refs(request: &IngestRequest) -> bool {
+    request.commands.iter().any(RefCommand::is_creation)
+}
+
 /// Returns `None` if nothing was searched, which does not fail the push.
 async fn find_lfs_pointers(
     store: &ReplicaStore,
@@ -108,7 +118,12 @@ async fn find_lfs_pointers(
     if !request.finds_lfs_pointers {
         return None;
     }
-    let commands: Vec<_> = request.commands.iter().take(MAX_COMMANDS).cloned().collect();
+    let commands = request.commands.clone();
+    let selection = if creates_refs(request) {
+        RefSelection::visible(HiddenRefs::default())
+    } else {
+        RefSelection::any()
+    };
     let objects = staged.objects.clone();
     let checker = Arc::clone(&store.pack_checker);
     let refs = Arc::clone(&store.refs);
@@ -116,8 +131,8 @@ async fn find_lfs_pointers(
     let source = RefSource { id, repository, format: staged.format, key: store.key.clone() };
     let meter = UsageMeter::current().unwrap_or_default();
     let find = move || {
-        let (_, refs) = refs.select(&source, &RefSelection::any())?;
-        let changes = tip_changes(&commands, &refs);
+        let (_, refs) = refs.select(&source, &selection)?;
+        let changes = tip_changes(&commands, &refs, refs.tips());
         Ok(checker.lfs_pointers(&source.repository, source.format, objects, changes, &meter))
     };
     disk::blocking(find).await.ok()?
