@@ -11,7 +11,7 @@ use trued_model::clock_state::{ClockObservation, ClockState, MAX_ROUND_TRIP, ske
 use trued_runtime::clock::boot_time;
 
 use crate::ControllerContext;
-use crate::dispatch::circuit_breakers::Reachability;
+use crate::reachability::Reachability;
 
 /// Interval at which an unchanged verdict is stored, so that the next start knows the last reading.
 const STORE_INTERVAL: Duration = Duration::from_mins(1);

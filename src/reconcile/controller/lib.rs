@@ -34,6 +34,7 @@ mod housekeeping;
 mod lease;
 pub mod metrics;
 pub mod observe;
+mod reachability;
 mod settings;
 pub mod simulate;
 pub mod webhooks;
@@ -44,8 +45,8 @@ pub(crate) mod testing;
 mod tests;
 
 use clock_check::ClockCheck;
-use dispatch::circuit_breakers::Reachability;
 use metrics::ControllerMetrics;
+use reachability::Reachability;
 pub use settings::{
     BackgroundScanSettings, ControllerSettings, DispatchSettings, FleetSettings, GoalsSettings,
     HeartbeatSettings, RetentionSettings, WebhookSettings,

@@ -29,10 +29,10 @@ use trued_model::recovery_hold::RecoveryHold;
 use trued_model::step::Step;
 use trued_planner::view::FleetView;
 
+use crate::reachability::{Reachability, is_starting};
+
 pub(super) mod monitor;
 
-/// Maximum time that a new controller waits for fileservers recorded as online.
-const STARTUP_TIMEOUT: Duration = Duration::from_mins(5);
 /// Fileservers that become unreachable within this window count as one event.
 const CORRELATION_WINDOW: Duration = Duration::from_secs(30);
 /// Time within which the heartbeat leader marks a responding fileserver online again.
@@ -43,41 +43,6 @@ const RESET_DELAY: Duration = Duration::from_secs(30);
 /// which closes the held findings if the fileservers are back, but the goal may be infrequent or
 /// broken.
 const MAX_RESET_DELAY: Duration = Duration::from_mins(10);
-
-/// Heartbeat results collected by this controller since startup.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Reachability {
-    /// Startup time.
-    pub started: Timestamp,
-    /// Fileservers recorded as online at startup.
-    pub expected: BTreeSet<FileserverId>,
-    /// Fileservers that have responded at least once since startup.
-    pub responded: BTreeSet<FileserverId>,
-    /// Previously online fileservers that are now unreachable, with the time of the first miss.
-    pub unreachable: BTreeMap<FileserverId, Timestamp>,
-    /// Fileservers that currently report no problem, with the time since which they have done so.
-    pub healthy: BTreeMap<FileserverId, Timestamp>,
-    /// When this controller's machine started, by the clock of each agent that responds.
-    pub boot_dates: BTreeMap<FileserverId, Timestamp>,
-}
-
-impl Reachability {
-    /// Whether enough agents have responded to outvote one wrong clock, or no more are awaited.
-    pub(crate) fn can_judge_clock(&self) -> bool {
-        self.responded.len() * 2 > self.expected.len()
-            || !is_starting(self, trued_runtime::clock::now())
-    }
-
-    fn without(&self, ignored: impl IntoIterator<Item = FileserverId>) -> Self {
-        let mut rest = self.clone();
-        for id in ignored {
-            rest.expected.remove(&id);
-            rest.responded.remove(&id);
-            rest.unreachable.remove(&id);
-        }
-        rest
-    }
-}
 
 /// Returns the breaker that currently blocks all repairs, if any.
 fn global_breaker(reachability: &Reachability, now: Timestamp) -> Option<&'static str> {
@@ -114,18 +79,6 @@ fn without_failed_zone(
 
     let in_zone = fileservers.iter().filter(|server| server.zone.as_deref() == Some(failed));
     Some(reachability.without(in_zone.map(|server| server.id)))
-}
-
-/// Whether the startup breaker applies. A new controller waits up to five minutes for responses
-/// from all but max(1, 10 %) of the fileservers recorded as online. While none has responded, it
-/// also waits for any fileserver not yet known to be unreachable.
-fn is_starting(reachability: &Reachability, now: Timestamp) -> bool {
-    let pending = || reachability.expected.iter().filter(|id| !reachability.responded.contains(id));
-    let unknown = pending().filter(|id| !reachability.unreachable.contains_key(id)).count();
-    let allowed = (reachability.expected.len() / 10).max(1);
-    let timed_out = now.since(reachability.started) >= STARTUP_TIMEOUT;
-    !timed_out
-        && (pending().count() > allowed || (unknown > 0 && reachability.responded.is_empty()))
 }
 
 /// Whether this controller appears partitioned: at least two, and more than half, of the online

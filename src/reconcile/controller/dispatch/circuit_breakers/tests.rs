@@ -1,6 +1,7 @@
 //! Tests of which failure patterns trip a circuit breaker and which findings it blocks.
 
 use super::*;
+use crate::reachability::STARTUP_TIMEOUT;
 use crate::testing::{at, fileserver};
 use trued_model::finding::{Finding, PriorityClass};
 use trued_model::id::RackId;
