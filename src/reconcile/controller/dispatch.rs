@@ -6,12 +6,8 @@
 //! queue. Usage of each limit is derived from the live attempts read in that round.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
-use std::time::Duration;
 
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
-use tracing::Instrument as _;
 use trued_db::Database;
 use trued_db::engine::backpressure;
 use trued_db::reconcile::{attempts, findings};
@@ -28,12 +24,10 @@ use trued_model::{ByteSize, Timestamp};
 use trued_planner::per_id::PerId;
 use trued_planner::scheduler::{Decision, SchedulerInput, schedule};
 use trued_planner::view::{FleetView, RepositoryView};
-use trued_runtime::periodic::Ticker;
-use trued_runtime::telemetry::{traces, with_causes};
+use trued_runtime::telemetry::traces;
 
 use crate::ControllerContext;
 use crate::evaluate::flood;
-use crate::lease::LeaderLease;
 use crate::metrics::add;
 use budgets::Budgets;
 use circuit_breakers::monitor::{BreakerMonitor, Screened, hold_blocked};
@@ -50,29 +44,15 @@ mod holds;
 mod notifications;
 mod oscillation;
 mod outflow;
+mod pacing;
 pub(crate) mod placement_rules;
 mod recent_sources;
 mod selector;
 mod start_counter;
+mod upkeep;
 
-/// Time after which another controller takes over from a dead one.
-const LEASE_TTL: Duration = Duration::from_secs(5);
-/// Debounce delay for triggered rounds. Every finished attempt triggers one.
-const DEBOUNCE: Duration = Duration::from_millis(200);
-/// An idle dispatcher runs one round in this many, to log and to expire what it keeps in memory.
-const IDLE_ROUND_EVERY: u32 = 30;
-/// Starts from which the next round follows without a request, which only a worker in this process
-/// or Redis could deliver.
-const BUSY_STARTS: usize = 100;
-/// Maximum backpressure delay between rounds.
-const MAX_BACKPRESSURE_DELAY: Duration = Duration::from_secs(30);
-/// Maximum findings promoted to ready per statement. Promotion continues for a fixed time budget,
-/// and the rest waits for the next round.
-const PROMOTE_BATCH_SIZE: i64 = 250;
-/// Time after which a round stops promoting findings.
-const PROMOTE_TIME_BUDGET: Duration = Duration::from_millis(10);
-/// Maximum lost attempts reclaimed, and obsolete attempts cancelled, per round.
-const REAP_BATCH_SIZE: i64 = 1_000;
+pub(crate) use pacing::run;
+
 /// Repositories read by one statement.
 const LOAD_BATCH_SIZE: usize = 5_000;
 
@@ -86,93 +66,6 @@ pub(super) struct RoundStats {
     pub(super) deferred: u64,
     /// Attempts other than maintenance that were live when the round began.
     live: usize,
-}
-
-impl RoundStats {
-    /// Whether workers are outpacing dispatch. If so, the next round starts early, but still leaves
-    /// the database idle half of the time. The threshold is low: with eight verifications, scrubs
-    /// and repacks each waiting on a fileserver, only two verifications start if the other slots
-    /// are taken.
-    ///
-    /// Workers that still have more attempts than the round added are not about to run out.
-    /// Waiting then saves rounds and fills the batches, unless the round's size was the limit.
-    fn started_many(&self) -> bool {
-        self.started > 0
-            && self.started >= self.considered / 16
-            && self.started >= self.live.min(self.considered / 2)
-    }
-}
-
-/// Dispatches until stopped.
-pub(super) async fn run(shared: Arc<ControllerContext>, stop: CancellationToken) {
-    let mut lease = LeaderLease::new(&shared.database, "dispatch", &shared.holder, LEASE_TTL);
-    let mut delay = Duration::ZERO;
-    let mut debounce = DEBOUNCE;
-    let mut state = DispatchState::default();
-    let mut rounds_to_skip = 0;
-    let mut ticker = Ticker::delayed(&stop);
-    while ticker.tick_on(next_round(&shared, delay, debounce)).await {
-        if !lease.ensure_held().await {
-            state.invalidate();
-            rounds_to_skip = 0;
-            continue;
-        }
-        if rounds_to_skip > 0 && stop.run_until_cancelled(is_idle(&shared)).await == Some(true) {
-            rounds_to_skip -= 1;
-            delay = Duration::ZERO;
-            add(&shared.metrics.rounds, 1);
-            continue;
-        }
-        rounds_to_skip = 0;
-        let start = Instant::now();
-        let span = tracing::debug_span!("dispatch.round");
-        let work = round(&shared, &mut state).instrument(span);
-        let Some(result) = stop.run_until_cancelled(work).await else { break };
-        add(&shared.metrics.rounds, 1);
-
-        shared.metrics.durations.dispatched(start.elapsed());
-        delay = backpressure::delay_after(start.elapsed(), shared.rate(), MAX_BACKPRESSURE_DELAY);
-        debounce = DEBOUNCE;
-        match result {
-            Ok(summary) => {
-                tracing::debug!(round = ?summary, "dispatched");
-                if summary.started_many() {
-                    debounce = DEBOUNCE.min(start.elapsed());
-                }
-                if summary.started >= BUSY_STARTS {
-                    shared.trigger.dispatch();
-                }
-                if summary == RoundStats::default() {
-                    rounds_to_skip = IDLE_ROUND_EVERY - 1;
-                }
-            }
-            Err(error) => {
-                tracing::warn!(error = with_causes(&error), "dispatch round failed");
-            }
-        }
-    }
-    lease.release().await;
-}
-
-/// Whether a round would do nothing. After an error, the round runs and reports it.
-async fn is_idle(shared: &ControllerContext) -> bool {
-    shared.reachability().is_some_and(|heartbeats| heartbeats.unreachable.is_empty())
-        && !shared.clock_check.is_holding().await
-        && findings::is_dispatch_idle(&shared.database).await.unwrap_or(false)
-}
-
-/// Waits for the interval plus the backpressure `delay`. Without a delay, a request ends the wait
-/// early, but not before `debounce` has passed.
-async fn next_round(shared: &ControllerContext, delay: Duration, debounce: Duration) {
-    let interval = shared.settings.dispatch.interval;
-    let requested = async {
-        tokio::time::sleep(debounce.min(interval)).await;
-        shared.trigger.dispatch_requested().await;
-    };
-    tokio::select! {
-        () = tokio::time::sleep(shared.rng.jitter(interval) + delay) => {}
-        () = requested, if delay.is_zero() => {}
-    }
 }
 
 /// State carried between rounds. Everything except `last_started` and `recent_sources` is derived
@@ -213,10 +106,10 @@ pub(super) async fn round(
 ) -> trued_db::Result<RoundStats> {
     let db = &shared.database;
     shared.definitions.refresh().await?;
-    reap_attempts(shared).await?;
+    upkeep::reap_attempts(shared).await?;
     let fileservers = fileservers::all(db).await?;
     let breakers = state.breakers.refresh(shared, &fileservers).await?;
-    promote(db).await?;
+    upkeep::promote(db).await?;
     state.holds.refresh(db, &shared.definitions.current()).await?;
     let running = attempts::live(db).await?;
     let summary = decide(shared, state, fileservers, &breakers, &running).await?;
@@ -352,43 +245,6 @@ fn start_traces(
             traces::emit_attempt_root(&shared.fleet_id, *attempt, finding);
         }
     }
-}
-
-/// Promotes due findings to ready within a time budget, so that 50,000 findings due at once do not
-/// delay the most urgent ones.
-async fn promote(db: &Database) -> trued_db::Result<()> {
-    let start = Instant::now();
-    loop {
-        let promoted = findings::promote_due(db, PROMOTE_BATCH_SIZE).await?;
-        if promoted < PROMOTE_BATCH_SIZE.unsigned_abs() || start.elapsed() >= PROMOTE_TIME_BUDGET {
-            return Ok(());
-        }
-    }
-}
-
-/// Reclaims attempts whose worker is gone and cancels obsolete attempts.
-async fn reap_attempts(shared: &ControllerContext) -> trued_db::Result<()> {
-    let db = &shared.database;
-    let needed = attempts::has_lost_or_obsolete(db).await?;
-
-    let lost =
-        if needed.lost { attempts::reap_lost(db, REAP_BATCH_SIZE).await? } else { Vec::new() };
-    add(&shared.metrics.lost, lost.len() as u64);
-    for attempt in &lost {
-        tracing::warn!(
-            target: "trued::event",
-            kind = "attempt.lost", attempt = %attempt.id, goal = attempt.goal,
-            subject = %attempt.subject, worker = attempt.worker,
-            "{} of {} was lost: the worker stopped renewing its lease",
-            attempt.repair, attempt.subject,
-        );
-    }
-
-    if needed.obsolete {
-        let cancelled = attempts::cancel_obsolete(db, REAP_BATCH_SIZE).await?;
-        add(&shared.metrics.cancelled, cancelled);
-    }
-    Ok(())
 }
 
 /// Builds the fleet view, including the repositories of the findings. Independent queries run
@@ -538,25 +394,6 @@ mod tests {
     use trued_model::finding::FindingState;
 
     use super::*;
-
-    #[test]
-    fn filling_maintenance_slots_counts_as_many_starts() {
-        let many = |considered, started| {
-            RoundStats { considered, started, ..RoundStats::default() }.started_many()
-        };
-        assert!(many(3 * 8, 2) && many(30 * 8, 10 * 2));
-        assert!(!many(30 * 8, 5) && !many(3, 0));
-    }
-
-    #[test]
-    fn round_is_not_early_while_workers_have_attempts_left() {
-        let many = |started, live| {
-            RoundStats { considered: 300, started, deferred: 0, live }.started_many()
-        };
-        assert!(!many(40, 200));
-        assert!(many(40, 10), "the workers are running out");
-        assert!(many(300, 700), "more findings could have started");
-    }
 
     /// Inserts a held finding as left by a dispatcher that exited before the pause ended.
     const INSERT_HELD_FINDING: &str = r#"
