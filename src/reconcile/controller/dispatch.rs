@@ -5,25 +5,21 @@
 //! with 350,000. It calls the pure [`schedule`] function, stores the decisions, and notifies the
 //! queue. Usage of each limit is derived from the live attempts read in that round.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use tokio::time::Instant;
-use trued_db::Database;
 use trued_db::engine::backpressure;
 use trued_db::reconcile::{attempts, findings};
-use trued_db::storage::{bases, repositories};
 use trued_db::topology::fileservers;
+use trued_model::Timestamp;
 use trued_model::attempt::{Attempt, Plan};
-use trued_model::base::BaseId;
 use trued_model::circuit_breaker::CircuitBreaker;
 use trued_model::exception::ExceptionKind;
 use trued_model::finding::{Deferral, Finding};
 use trued_model::fleet::Fileserver;
-use trued_model::id::{AttemptId, FileserverId, FindingId, RepositoryId};
-use trued_model::{ByteSize, Timestamp};
-use trued_planner::per_id::PerId;
+use trued_model::id::{AttemptId, FindingId};
 use trued_planner::scheduler::{Decision, SchedulerInput, schedule};
-use trued_planner::view::{FleetView, RepositoryView};
+use trued_planner::view::FleetView;
 use trued_runtime::telemetry::traces;
 
 use crate::ControllerContext;
@@ -33,13 +29,14 @@ use budgets::Budgets;
 use circuit_breakers::monitor::{BreakerMonitor, Screened, hold_blocked};
 use holds::GoalHolds;
 use outflow::OutflowCache;
-use placement_rules::{CheckedFindings, PlacementRules, placing_repair};
+use placement_rules::{CheckedFindings, PlacementRules};
 use recent_sources::RecentSources;
 use selector::{Classes, FindingSelector};
 use start_counter::StartCounter;
 
 mod budgets;
 pub mod circuit_breakers;
+mod fleet_view;
 mod holds;
 mod notifications;
 mod oscillation;
@@ -52,9 +49,6 @@ mod start_counter;
 mod upkeep;
 
 pub(crate) use pacing::run;
-
-/// Repositories read by one statement.
-const LOAD_BATCH_SIZE: usize = 5_000;
 
 /// Result of one dispatch round.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -164,7 +158,7 @@ async fn decide(
     let considered = selected.len();
     let time = crate::clock_check::check(shared).await?;
     let now = time.now;
-    let load_fleet = load_fleet_view(shared, fileservers, &selected, running, &mut state.outflow);
+    let load_fleet = fleet_view::load(shared, fileservers, &selected, running, &mut state.outflow);
     let (fleet, started) = tokio::try_join!(load_fleet, state.starts.counts(db, now))?;
     let recent_sources = state.recent_sources.counts(Instant::now());
     let mut fleet = FleetView { recent_sources, rule_results, ..fleet };
@@ -245,93 +239,6 @@ fn start_traces(
             traces::emit_attempt_root(&shared.fleet_id, *attempt, finding);
         }
     }
-}
-
-/// Builds the fleet view, including the repositories of the findings. Independent queries run
-/// concurrently.
-async fn load_fleet_view(
-    shared: &ControllerContext,
-    fileservers: Vec<Fileserver>,
-    ready: &[Finding],
-    running: &[Attempt],
-    outflow: &mut OutflowCache,
-) -> trued_db::Result<FleetView> {
-    let db = &shared.database;
-    let ids: BTreeSet<RepositoryId> =
-        ready.iter().filter_map(|finding| finding.subject.repository()).collect();
-    let ids: Vec<_> = ids.into_iter().collect();
-
-    // Only repairs that place a new replica need the data on transfers.
-    let repairs = shared.repairs();
-    let needs_flows = ready.iter().any(|finding| placing_repair(&repairs, finding).is_some());
-    let unreported = async { if needs_flows { outflow.refresh(db).await } else { Ok(Vec::new()) } };
-    let (repositories, unreported) = tokio::try_join!(load_repository_views(db, &ids), unreported)?;
-
-    let linked: BTreeSet<BaseId> = repositories
-        .values()
-        .flat_map(|view| &view.replicas)
-        .filter_map(|replica| Some(replica.base?.id))
-        .collect();
-    let base_holders = bases::holders(db, &linked).await?;
-
-    let mut view = FleetView {
-        base_holders,
-        fileservers: fileservers.into_iter().map(|server| (server.id, server)).collect(),
-        repositories,
-        arriving: arriving_bytes(running),
-        leaving: outflow.bytes(),
-        inode_flows: outflow.inodes(),
-        max_utilization: shared.settings.fleet.max_utilization,
-        ..FleetView::default()
-    };
-    if ready
-        .iter()
-        .any(|finding| trued_model::finding::desired_replicas(&finding.evidence).is_some())
-    {
-        view.min_replication_factor =
-            trued_db::policy::fleet_settings::min_replication_factor(db).await?;
-    }
-    for (fileserver, bytes) in unreported {
-        // Bytes from live attempts, including resyncs, are already counted.
-        *view.arriving.slot(fileserver) += bytes;
-    }
-    Ok(view)
-}
-
-/// Loads repositories with their replicas.
-async fn load_repository_views(
-    db: &Database,
-    ids: &[RepositoryId],
-) -> trued_db::Result<BTreeMap<RepositoryId, RepositoryView>> {
-    let mut views: BTreeMap<RepositoryId, RepositoryView> = BTreeMap::new();
-    for chunk in ids.chunks(LOAD_BATCH_SIZE) {
-        // In this order, a concurrent push can only make the replica rows newer than their
-        // repository.
-        let rows = repositories::by_ids(db, chunk).await?;
-        let replicas = repositories::replicas_of(db, chunk).await?;
-        for repository in rows {
-            views.insert(repository.id, RepositoryView { repository, replicas: Vec::new() });
-        }
-        for replica in replicas {
-            if let Some(entry) = views.get_mut(&replica.repository_id) {
-                entry.replicas.push(replica);
-            }
-        }
-    }
-    Ok(views)
-}
-
-/// Bytes that live attempts are transferring to each fileserver.
-fn arriving_bytes(running: &[Attempt]) -> PerId<FileserverId, ByteSize> {
-    let mut arriving = PerId::default();
-    for Attempt { plan, .. } in running {
-        if plan.step.transfers_data()
-            && let Some(destination) = plan.destination_id
-        {
-            *arriving.slot(destination) += plan.bytes;
-        }
-    }
-    arriving
 }
 
 /// A round's decisions, grouped for writing.
