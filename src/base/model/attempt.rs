@@ -151,6 +151,11 @@ impl Plan {
     pub fn is_destructive(&self) -> bool {
         self.step.is_destructive() || self.factor_change.is_some_and(FactorChange::lowers)
     }
+
+    /// Also true for a program, which can do anything.
+    pub fn may_destroy(&self) -> bool {
+        self.is_destructive() || self.step.runs_program()
+    }
 }
 
 /// A queued or running attempt.

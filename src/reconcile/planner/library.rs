@@ -8,6 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use trued_model::ByteSize;
 use trued_model::attempt::RepairSignature;
+use trued_model::finding::Finding;
+use trued_model::step::Step;
 
 /// Maximum size of a repair file.
 const MAX_BYTES: u64 = 64 << 10;
@@ -53,6 +55,11 @@ pub struct RepairSet {
 impl RepairSet {
     pub fn get(&self, name: &str) -> Option<&Repair> {
         self.by_name.get(name).map(AsRef::as_ref)
+    }
+
+    /// Returns `None` if the finding has no repair, or an unknown one.
+    pub fn step_of(&self, finding: &Finding) -> Option<Step> {
+        Some(self.get(finding.repair.as_deref()?)?.step)
     }
 
     /// Returns each repair's subject kind and step, for validating goals.

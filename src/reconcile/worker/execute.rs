@@ -152,7 +152,7 @@ impl Worker {
         match self.recheck.is_still_violated(&attempt.goal, &attempt.subject).await {
             Some(true) => {}
             // An additive repair is harmless even if it is no longer needed. A program may not be.
-            None if !attempt.plan.is_destructive() && !attempt.plan.step.runs_program() => {}
+            None if !attempt.plan.may_destroy() => {}
             Some(false) => {
                 return StepOutcome::Stale("the goal no longer reports the subject".into());
             }

@@ -5,7 +5,7 @@
 //!
 //! 1. [`checks`] looks for a failure pattern in the heartbeat results and the fileserver rows.
 //! 2. `BreakerMonitor` stores the resulting breaker states and logs transitions.
-//! 3. `hold_blocked` holds each finding for which [`blocking_breaker`] names a breaker.
+//! 3. Each finding for which [`blocking_breaker`] names a breaker is held.
 //!
 //! One failed agent out of four does not match a partition and never trips a breaker. A
 //! re-replication breaker blocks only findings that would disappear if the unreachable fileservers

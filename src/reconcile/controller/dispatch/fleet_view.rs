@@ -25,7 +25,7 @@ const LOAD_BATCH_SIZE: usize = 5_000;
 pub(super) async fn load(
     shared: &ControllerContext,
     fileservers: Vec<Fileserver>,
-    ready: &[Finding],
+    ready: &[&Finding],
     running: &[Attempt],
     outflow: &mut OutflowCache,
 ) -> trued_db::Result<FleetView> {

@@ -10,7 +10,7 @@ use trued_db::policy::exceptions;
 use trued_db::reconcile::findings;
 use trued_db::{Database, Result};
 use trued_model::exception::ExceptionKind;
-use trued_model::finding::{Deferral, Finding};
+use trued_model::finding::Deferral;
 use trued_revisions::Definitions;
 
 /// Findings held or released per statement and round.
@@ -59,17 +59,15 @@ impl GoalHolds {
         self.hold_more(db).await
     }
 
-    /// Holds the findings in `ready` whose goal may not repair, and returns the others.
-    pub(crate) async fn hold(
-        &mut self,
-        db: &Database,
-        mut ready: Vec<Finding>,
-    ) -> Result<Vec<Finding>> {
-        let blocked = ready.iter().filter(|finding| self.current.contains_key(&finding.goal));
-        self.holding.extend(blocked.map(|finding| finding.goal.clone()));
-        self.hold_more(db).await?;
-        ready.retain(|finding| !self.current.contains_key(&finding.goal));
-        Ok(ready)
+    /// Returns the goals that may not repair.
+    pub(crate) fn goals(&self) -> impl Iterator<Item = &String> {
+        self.current.keys()
+    }
+
+    /// Holds the findings of goals that a round has found in the queue again.
+    pub(crate) async fn hold(&mut self, db: &Database, goals: BTreeSet<String>) -> Result<()> {
+        self.holding.extend(goals);
+        self.hold_more(db).await
     }
 
     /// Holds one batch of findings for each goal in `holding`. A goal stays there until none are

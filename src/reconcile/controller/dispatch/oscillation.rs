@@ -1,71 +1,30 @@
 //! Detects goals that undo each other, using a repository's history when a replica is about to be
-//! removed or moved again, or its replication factor is about to be lowered again. That repair is
-//! held for operator review. New replicas and higher factors are never held.
+//! removed or moved again, or its replication factor is about to be lowered again. That finding is
+//! stuck until an operator reviews it. New replicas and higher factors are never stopped.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use trued_db::Database;
 use trued_db::reconcile::findings;
 use trued_model::Timestamp;
 use trued_model::attempt::{FactorChange, Plan};
 use trued_model::finding::Finding;
 use trued_model::fleet::ReplicaState;
-use trued_model::id::RepositoryId;
-use trued_model::step::Step;
+use trued_model::id::{FileserverId, RepositoryId};
+use trued_model::step::{ShiftKind, Step};
+use trued_planner::RepairSet;
 use trued_planner::scheduler::oscillation::{
     ChangeDirection, ReplicaCountChange, moved_back_by, raised_again_by, reverted_by,
 };
 use trued_planner::view::FleetView;
 
-use crate::ControllerContext;
-
 /// Period of replica changes that is searched for an oscillation.
 const HISTORY_WINDOW: Duration = Duration::from_hours(24);
 
-/// Holds removals and moves that another goal would undo, and returns the remaining plans.
-pub(crate) async fn hold_oscillating(
-    shared: &ControllerContext,
-    planned: Vec<(Finding, Plan)>,
-    fleet: &FleetView,
-    now: Timestamp,
-) -> trued_db::Result<Vec<(Finding, Plan)>> {
-    let ids: Vec<RepositoryId> =
-        planned.iter().filter_map(|(_, plan)| checked_repository(plan, fleet)).collect();
-    if ids.is_empty() {
-        return Ok(planned);
-    }
-    let db = &shared.database;
-    let changes = findings::recent_replica_changes(db, &ids, now - HISTORY_WINDOW).await?;
-    let history = ChangeHistory::new(changes);
-
-    let mut allowed = Vec::with_capacity(planned.len());
-    let mut held: BTreeMap<_, Vec<_>> = BTreeMap::new();
-    for (finding, plan) in planned {
-        if let Some(repository) = checked_repository(&plan, fleet)
-            && let Some(other) = history.opposing_goal(repository, &finding.goal, &plan, fleet)
-        {
-            tracing::warn!(
-                target: "trued::event",
-                kind = "goal.oscillation", goal = finding.goal, subject = %finding.subject, other,
-                "goals {} and {other} undo each other on {}: the replica is kept until an \
-                 operator reviews it",
-                finding.goal, finding.subject,
-            );
-            held.entry((finding.goal.clone(), other.to_owned())).or_default().push(repository);
-        } else {
-            allowed.push((finding, plan));
-        }
-    }
-    // Together, so that webhooks get one event.
-    for ((goal, other), repositories) in held {
-        findings::hold_oscillating(db, &repositories, &goal, &other).await?;
-    }
-    Ok(allowed)
-}
-
 /// Recent repairs by repository, since the last one of a goal that has changed or is gone.
 #[derive(Default)]
-struct ChangeHistory {
+pub(super) struct ChangeHistory {
     counts: BTreeMap<RepositoryId, Vec<ReplicaCountChange>>,
     /// Kept apart, because other goals add and remove replicas between two changes of the factor.
     factors: BTreeMap<RepositoryId, Vec<ReplicaCountChange>>,
@@ -74,6 +33,31 @@ struct ChangeHistory {
 }
 
 impl ChangeHistory {
+    /// Reads the history of the repositories whose findings could revert an earlier repair.
+    pub(super) async fn load(
+        db: &Database,
+        repairs: &RepairSet,
+        findings: &[&Finding],
+        fleet: &FleetView,
+        now: Timestamp,
+    ) -> trued_db::Result<Self> {
+        let may_revert = |finding: &Finding| {
+            let step = repairs.step_of(finding)?;
+            let id = finding.subject.repository()?;
+            let is_checked = match step.shift() {
+                Some(ShiftKind::Remove) => is_countable(fleet, id, finding.subject.fileserver()?),
+                Some(ShiftKind::Move) => true,
+                Some(ShiftKind::Add) | None => step.sets_factor(),
+            };
+            is_checked.then_some(id)
+        };
+        let ids: Vec<_> = findings.iter().copied().filter_map(may_revert).collect();
+        if ids.is_empty() {
+            return Ok(Self::default());
+        }
+        Ok(Self::new(findings::recent_replica_changes(db, &ids, now - HISTORY_WINDOW).await?))
+    }
+
     fn new(changes: Vec<findings::ReplicaChange>) -> Self {
         let mut history = Self::default();
         for change in changes {
@@ -109,13 +93,13 @@ impl ChangeHistory {
     }
 
     /// Returns the goal that has been undoing what `goal` plans to do again.
-    fn opposing_goal<'a>(
+    pub(super) fn opposing_goal<'a>(
         &'a self,
-        id: RepositoryId,
         goal: &'a str,
         plan: &Plan,
         fleet: &FleetView,
     ) -> Option<&'a str> {
+        let id = checked_repository(plan, fleet)?;
         if plan.step == Step::Move {
             let factor = fleet.repositories.get(&id)?.repository.replication_factor;
             moved_back_by(goal, factor, self.moves.get(&id)?)
@@ -132,21 +116,21 @@ impl ChangeHistory {
 /// it.
 fn checked_repository(plan: &Plan, fleet: &FleetView) -> Option<RepositoryId> {
     let repository = plan.repository_id?;
-    let is_countable = |id| {
-        let replica = fleet.repositories.get(&repository).and_then(|view| view.replica_on(id));
-        replica.is_some_and(|replica| replica.state == ReplicaState::Live)
-            && fleet.fileservers.get(&id).is_some_and(|server| server.counts_for_replication)
-    };
     let removes = ChangeDirection::of(plan.step.as_str()) == Some(ChangeDirection::Removes)
-        && plan.destination_id.is_some_and(is_countable);
+        && plan.destination_id.is_some_and(|id| is_countable(fleet, repository, id));
     let lowers = plan.factor_change.is_some_and(FactorChange::lowers);
     (removes || lowers || plan.step == Step::Move).then_some(repository)
+}
+
+fn is_countable(fleet: &FleetView, repository: RepositoryId, id: FileserverId) -> bool {
+    let replica = fleet.repositories.get(&repository).and_then(|view| view.replica_on(id));
+    replica.is_some_and(|replica| replica.state == ReplicaState::Live)
+        && fleet.fileservers.get(&id).is_some_and(|server| server.counts_for_replication)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use trued_model::id::FileserverId;
     use trued_planner::plan::plan;
     use trued_planner::testing::{fleet, repair, replica_finding, repository};
 

@@ -29,8 +29,8 @@ use trued_revisions::Definitions;
 use crate::ControllerContext;
 use relational::RelationalRules;
 
-mod judge;
-mod relational;
+pub(super) mod judge;
+pub(super) mod relational;
 
 /// Time for which a result is reused. A changed label takes this long to affect placement, except
 /// under a strict rule, which the worker queries again.
@@ -45,29 +45,29 @@ const MAX_REREAD: i64 = 2_000;
 /// Forbidden fileservers by repository, or the error message.
 type QueryResult = Result<BTreeMap<RepositoryId, Arc<BTreeSet<FileserverId>>>, String>;
 
-/// The findings that a round can decide, with the rule results that they need.
+/// The results of the row rules for a round's repositories.
 #[derive(Debug, Default)]
-pub(crate) struct CheckedFindings {
-    pub(crate) findings: Vec<Finding>,
-    pub(crate) rule_results: BTreeMap<RepositoryId, Vec<RuleResult>>,
+pub(crate) struct RuleAnswers {
+    /// Lacks the repositories that wait for a query.
+    rule_results: restrictions::RuleResults,
     /// The rules whose results no earlier round has used, by repository.
     fresh: BTreeMap<RepositoryId, BTreeSet<String>>,
 }
 
-impl CheckedFindings {
+impl RuleAnswers {
     /// Records the fresh results, and fills in those of failed rules from earlier records.
     pub(crate) async fn record(
         mut self,
         db: &Database,
         fileservers: &[Fileserver],
-    ) -> trued_db::Result<Self> {
+    ) -> trued_db::Result<restrictions::RuleResults> {
         if self.rule_results.values().any(|results| !results.is_empty()) {
             let ids: Vec<_> = fileservers.iter().map(|server| server.id).collect();
             let fresh = self.fresh_results();
             restrictions::record(db, &fresh, &ids).await?;
             restrictions::fall_back(db, &mut self.rule_results, &ids).await?;
         }
-        Ok(self)
+        Ok(self.rule_results)
     }
 
     /// Marks reused results as failed, which keeps the stored verdicts. Recording them again would
@@ -128,41 +128,37 @@ impl PlacementRules {
         Ok(())
     }
 
-    /// Returns the findings that do not wait for a rule, and starts queries for the others.
-    pub(crate) fn check(
+    /// Returns the cached results that the findings need, and starts queries for the missing ones.
+    pub(crate) fn ask(
         &mut self,
         shared: &ControllerContext,
         fileservers: &[Fileserver],
-        selected: Vec<Finding>,
+        findings: &[&Finding],
         now: Instant,
-    ) -> CheckedFindings {
+    ) -> RuleAnswers {
         let active = shared.definitions.current();
         self.refresh(&active, fileservers, now);
 
-        let mut checked = CheckedFindings::default();
+        let mut answers = RuleAnswers::default();
         let mut waiting = BTreeSet::new();
-        for finding in selected {
-            if let Some(repair) = restricted_repair(&active.repairs, &finding)
-                && let Some(id) = finding.subject.repository()
-            {
-                let cached: Option<Vec<_>> =
-                    self.rules.iter().map(|rule| rule.result(id)).collect();
-                let Some(mut cached) = cached else {
-                    waiting.insert(id);
-                    continue;
-                };
-                for rule in &mut self.rules {
-                    if rule.mark_used(id) {
-                        checked.fresh.entry(id).or_default().insert(rule.goal.name.clone());
-                    }
-                }
-                cached.extend(active.invalid_rules.iter().cloned());
-                let results = checked.rule_results.entry(id).or_insert(cached);
-                if repair.is_relocation() {
-                    results.extend(unknown_rule(&active, &finding.goal));
+        for finding in findings {
+            let Some(repair) = restricted_repair(&active.repairs, finding) else { continue };
+            let Some(id) = finding.subject.repository() else { continue };
+            let cached: Option<Vec<_>> = self.rules.iter().map(|rule| rule.result(id)).collect();
+            let Some(mut cached) = cached else {
+                waiting.insert(id);
+                continue;
+            };
+            for rule in &mut self.rules {
+                if rule.mark_used(id) {
+                    answers.fresh.entry(id).or_default().insert(rule.goal.name.clone());
                 }
             }
-            checked.findings.push(finding);
+            cached.extend(active.invalid_rules.iter().cloned());
+            let results = answers.rule_results.entry(id).or_insert(cached);
+            if repair.is_relocation() {
+                results.extend(unknown_rule(&active, &finding.goal));
+            }
         }
 
         self.batch.retain(|id| waiting.contains(id));
@@ -170,9 +166,9 @@ impl PlacementRules {
             self.batch = waiting;
         }
         for rule in &mut self.rules {
-            rule.query(shared, self.batch.iter().chain(checked.rule_results.keys()), now);
+            rule.query(shared, self.batch.iter().chain(answers.rule_results.keys()), now);
         }
-        checked
+        answers
     }
 
     /// Drops the state of changed rules, collects finished queries and expires results.
@@ -202,8 +198,21 @@ pub(crate) fn placing_repair<'a>(repairs: &'a RepairSet, finding: &Finding) -> O
     repair.step.chooses_fileservers().then_some(repair)
 }
 
+/// Whether the finding's plan depends on results that are not there yet.
+pub(super) fn awaits_row_rules(
+    repairs: &RepairSet,
+    results: &restrictions::RuleResults,
+    finding: &Finding,
+) -> bool {
+    restricted_repair(repairs, finding).is_some()
+        && finding.subject.repository().is_some_and(|id| !results.contains_key(&id))
+}
+
 /// Returns the finding's repair if its plan depends on the rules.
-fn restricted_repair<'a>(repairs: &'a RepairSet, finding: &Finding) -> Option<&'a Repair> {
+pub(super) fn restricted_repair<'a>(
+    repairs: &'a RepairSet,
+    finding: &Finding,
+) -> Option<&'a Repair> {
     let repair = repairs.get(finding.repair.as_deref()?)?;
     (repair.step.chooses_fileservers() || repair.step.shift().is_some()).then_some(repair)
 }

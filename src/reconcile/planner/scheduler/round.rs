@@ -159,17 +159,13 @@ fn exclusion_key(subject: &Subject, step: Step) -> Subject {
     subject.exclusion_key()
 }
 
-fn step_of(finding: &Finding, repairs: &RepairSet) -> Option<Step> {
-    Some(repairs.get(finding.repair.as_ref()?)?.step)
-}
-
 /// Whether a finding restores redundancy or lets pushes continue. It then takes precedence over
 /// every preemptible repair of its repository, whatever their priority.
 ///
 /// A repair that keeps failing loses this precedence: it may need a check to finish and expose a
 /// corrupt source.
 fn restores_service(finding: &Finding, repairs: &RepairSet) -> bool {
-    step_of(finding, repairs).is_some_and(Step::restores_service) && !keeps_failing(finding)
+    repairs.step_of(finding).is_some_and(Step::restores_service) && !keeps_failing(finding)
 }
 
 fn keeps_failing(finding: &Finding) -> bool {
@@ -184,7 +180,7 @@ fn displaces_optional(finding: &Finding, repairs: &RepairSet) -> bool {
 
 /// Whether a finding is [optional work](Step::is_optional).
 fn is_optional(finding: &Finding, repairs: &RepairSet) -> bool {
-    step_of(finding, repairs).is_some_and(|step| step.is_optional(finding.priority))
+    repairs.step_of(finding).is_some_and(|step| step.is_optional(finding.priority))
 }
 
 /// Groups findings by subject, for the subjects whose findings may be decided out of priority
@@ -259,7 +255,7 @@ impl<'a> DispatchRound<'a> {
 
         let preemptible = self.repair_of(finding).is_ok_and(Repair::is_preemptible);
         let repairs = self.input.repairs;
-        let recovers_push = |finding| step_of(finding, repairs) == Some(Step::RecoverPush);
+        let recovers_push = |finding| repairs.step_of(finding) == Some(Step::RecoverPush);
         let goes_first = |other: &'a Finding| {
             (finding.ineffective >= DEPRIORITIZE_AFTER && other.ineffective < finding.ineffective)
                 || ((preemptible || recovers_push(other)) && restores_service(other, repairs))

@@ -1,17 +1,14 @@
-//! Stores the states of the circuit breakers, logs their transitions and holds blocked findings.
+//! Stores the states of the circuit breakers and logs their transitions.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use trued_db::reconcile::circuit_breakers as stored_breakers;
 use trued_model::circuit_breaker::{CircuitBreaker, PARTITIONED, START};
-use trued_model::finding::Finding;
 use trued_model::fleet::Fileserver;
-use trued_model::id::FindingId;
-use trued_planner::view::FleetView;
 use trued_runtime::clock;
 
-use super::{BreakerInput, blocking_breaker, checks};
-use crate::metrics::{add, set};
+use super::{BreakerInput, checks};
+use crate::metrics::set;
 use crate::{ControllerContext, clock_check};
 
 /// Maximum findings released per round for each breaker that has reset.
@@ -99,40 +96,4 @@ impl BreakerMonitor {
         set(&shared.metrics.all_repairs_blocked, u64::from(blocks_all));
         set(&shared.metrics.tripped_breakers, self.tripped.len() as u64);
     }
-}
-
-/// A round's findings after the circuit breakers were applied.
-pub(crate) struct Screened {
-    pub(crate) unblocked: Vec<Finding>,
-    /// Number of findings that are now held.
-    pub(crate) held: u64,
-}
-
-/// Holds the findings that a breaker blocks.
-pub(crate) async fn hold_blocked(
-    shared: &ControllerContext,
-    selected: Vec<Finding>,
-    fleet: &FleetView,
-    rows: &[CircuitBreaker],
-) -> trued_db::Result<Screened> {
-    if !rows.iter().any(|breaker| breaker.tripped) {
-        return Ok(Screened { unblocked: selected, held: 0 });
-    }
-    let mut unblocked = Vec::new();
-    let mut held: BTreeMap<String, Vec<FindingId>> = BTreeMap::new();
-    let repairs = shared.repairs();
-    for finding in selected {
-        let repair = finding.repair.as_ref().and_then(|name| repairs.get(name));
-        match blocking_breaker(&finding, repair.map(|repair| repair.step), fleet, rows) {
-            Some(name) => held.entry(name).or_default().push(finding.id),
-            None => unblocked.push(finding),
-        }
-    }
-
-    let mut held_count = 0;
-    for (name, findings) in held {
-        held_count += stored_breakers::hold(&shared.database, &name, &findings).await?;
-    }
-    add(&shared.metrics.held, held_count);
-    Ok(Screened { unblocked, held: held_count })
 }

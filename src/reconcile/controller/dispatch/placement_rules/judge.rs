@@ -27,11 +27,12 @@ const TIME_BUDGET: Duration = Duration::from_secs(5);
 const MAX_TRIES: usize = 16;
 
 /// A step that a round would have started.
-pub(super) struct Proposal {
-    pub(super) finding: Finding,
-    pub(super) repair: Repair,
-    pub(super) necessity: Necessity,
-    pub(super) planned: Shift,
+#[derive(Debug)]
+pub(crate) struct Proposal {
+    pub(crate) finding: Finding,
+    pub(crate) repair: Repair,
+    pub(crate) necessity: Necessity,
+    pub(crate) planned: Shift,
 }
 
 #[derive(Debug)]

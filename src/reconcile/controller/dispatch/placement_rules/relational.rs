@@ -10,18 +10,38 @@ use tokio::task::{JoinError, JoinSet};
 use tokio::time::Instant;
 use trued_goals::Goal;
 use trued_goals::session::GoalEvaluator;
-use trued_model::attempt::Plan;
+use trued_model::attempt::Attempt;
 use trued_model::finding::{Deferral, Finding};
-use trued_model::id::RepositoryId;
+use trued_model::id::{FindingId, RepositoryId};
 use trued_model::placement::Shift;
-use trued_planner::RepairSet;
-use trued_planner::plan::alternatives::Necessity;
-use trued_planner::scheduler::{Decision, SchedulerInput};
 use trued_planner::view::FleetView;
 
 use super::judge::{Judge, Judgement, Proposal, Ruling};
-use super::{RESULT_TTL, RETRY_DELAY, restricted_repair};
+use super::{RESULT_TTL, RETRY_DELAY};
 use crate::ControllerContext;
+
+/// What a round needs to know about the judge, besides its rulings.
+#[derive(Debug, Default)]
+pub(crate) struct JudgeState {
+    /// The repositories that have a ruling for one of the round's findings.
+    pub(crate) ruled_repositories: BTreeSet<RepositoryId>,
+    /// Whether this is the first round after a judgement.
+    pub(crate) has_new_rulings: bool,
+    /// Whether missing replicas are placed without the rules, which failed or fell behind.
+    pub(crate) is_bypassed: bool,
+}
+
+/// What the judge needs to know about a round.
+#[derive(Debug, Default)]
+pub(crate) struct RoundResult {
+    /// At most one for each repository.
+    pub(crate) proposals: Vec<Proposal>,
+    pub(crate) started: Vec<Shift>,
+    /// The findings that have left the queue.
+    pub(crate) settled: BTreeSet<FindingId>,
+    /// Whether findings stayed ready so that other steps could go first.
+    pub(crate) has_left_findings: bool,
+}
 
 /// The state of one version of the relational rules. Dropping it cancels their queries.
 #[derive(Debug, Default)]
@@ -81,148 +101,83 @@ impl RelationalRules {
         self.batch.iter().chain(self.rulings.keys()).copied()
     }
 
-    /// Adds the rulings to `fleet`, and returns the findings that the round should decide. A mere
-    /// proposal must not take the slot or the repository of a step that has just been judged.
-    pub(crate) fn admit(
+    pub(crate) fn names(&self) -> BTreeSet<String> {
+        self.rules.iter().map(|rule| rule.name.clone()).collect()
+    }
+
+    /// Returns the step that the rules chose for each finding, or why they accept none.
+    pub(crate) fn rulings(&self) -> BTreeMap<FindingId, Result<Shift, Deferral>> {
+        self.rulings.values().map(|(ruling, _)| (ruling.finding, ruling.step.clone())).collect()
+    }
+
+    /// `findings` are those that could start in the round.
+    pub(crate) fn state(&self, findings: &[&Finding]) -> JudgeState {
+        let is_ruled = |finding: &Finding, id: &RepositoryId| {
+            self.rulings.get(id).is_some_and(|(ruling, _)| ruling.finding == finding.id)
+        };
+        JudgeState {
+            ruled_repositories: findings
+                .iter()
+                .filter_map(|finding| {
+                    finding.subject.repository().filter(|id| is_ruled(finding, id))
+                })
+                .collect(),
+            has_new_rulings: self.has_new_rulings,
+            is_bypassed: self.bypassed_until.is_some(),
+        }
+    }
+
+    /// Drops the rulings that the round has used, and has its proposals judged.
+    pub(crate) fn end_round(
         &mut self,
         shared: &ControllerContext,
-        fleet: &mut FleetView,
-        mut findings: Vec<Finding>,
-    ) -> Vec<Finding> {
-        if self.rules.is_empty() {
-            return findings;
-        }
-        fleet.relational_rules = self.rules.iter().map(|rule| rule.name.clone()).collect();
-        let rulings = self.rulings.values();
-        fleet.rulings = rulings.map(|(ruling, _)| (ruling.finding, ruling.step.clone())).collect();
-
-        let repairs = shared.repairs();
-        let has_new_rulings = std::mem::take(&mut self.has_new_rulings);
-        let ruled = findings.iter().filter(|finding| fleet.rulings.contains_key(&finding.id));
-        let ruled: BTreeSet<_> = ruled.map(|finding| finding.subject.repository()).collect();
-        let selected = findings.len();
-        findings.retain(|finding| match self.unjudged(finding, &repairs, fleet) {
-            None => true,
-            Some(Necessity::Urgent) => !has_new_rulings,
-            Some(_) => !has_new_rulings && !ruled.contains(&finding.subject.repository()),
-        });
-        self.needs_round = has_new_rulings && findings.len() < selected;
+        fleet: &FleetView,
+        running: &[Attempt],
+        seed: u64,
+        result: RoundResult,
+    ) {
+        let RoundResult { proposals, started, settled, has_left_findings } = result;
+        self.needs_round = std::mem::take(&mut self.has_new_rulings) && has_left_findings;
         if self.needs_round {
             shared.trigger.dispatch();
         }
-        findings
-    }
-
-    /// Returns the necessity of a finding's step, unless it can start without a further ruling.
-    fn unjudged(
-        &self,
-        finding: &Finding,
-        repairs: &RepairSet,
-        fleet: &FleetView,
-    ) -> Option<Necessity> {
-        let necessity = Necessity::of(finding, restricted_repair(repairs, finding)?, fleet)?;
-        let is_bypassed = necessity == Necessity::Urgent && self.bypassed_until.is_some();
-        (!is_bypassed && !fleet.rulings.contains_key(&finding.id)).then_some(necessity)
-    }
-
-    /// Returns the decisions that can be stored, and has the others judged. Their findings stay
-    /// ready.
-    pub(crate) fn withhold(
-        &mut self,
-        shared: &ControllerContext,
-        input: &SchedulerInput<'_>,
-        decisions: Vec<Decision>,
-    ) -> Vec<Decision> {
-        if self.rules.is_empty() {
-            return decisions;
-        }
-        let mut proposals = BTreeMap::new();
-        let mut started = Vec::new();
-        let mut kept = Vec::new();
-        for decision in decisions {
-            let finding = &input.findings[decision.finding()];
-            let Some(id) = finding.subject.repository() else {
-                kept.push(decision);
-                continue;
-            };
-            if let Some(proposal) = self.proposal(input, &decision) {
-                proposals.insert(id, proposal);
-                continue;
-            }
-            match &decision {
-                // The repository is not busy yet, and the proposal may be refused.
-                Decision::Defer { deferral: Deferral::RepositoryBusy, .. }
-                    if proposals.contains_key(&id) =>
-                {
-                    continue;
-                }
-                Decision::Start { plan, .. } => {
-                    if let Some(shift) = Shift::of(&finding.subject, plan) {
-                        started.push(shift);
-                        self.rulings.remove(&id);
-                    }
-                }
-                Decision::Defer { until: Some(_), .. }
-                    if input.fleet.rulings.contains_key(&finding.id) =>
-                {
-                    self.rulings.remove(&id);
-                }
-                Decision::Defer { .. } | Decision::Preempt { .. } => {}
-            }
-            kept.push(decision);
-        }
+        // Another step of the repository also makes a ruling obsolete.
+        let shifted: BTreeSet<_> = started.iter().map(|shift| shift.repository).collect();
+        self.rulings
+            .retain(|id, (ruling, _)| !settled.contains(&ruling.finding) && !shifted.contains(id));
         if self.running.is_empty() && !proposals.is_empty() {
-            self.start_judging(shared, input, proposals, started);
-        }
-        kept
-    }
-
-    fn proposal(&self, input: &SchedulerInput<'_>, decision: &Decision) -> Option<Proposal> {
-        let finding = &input.findings[decision.finding()];
-        let repair = restricted_repair(input.repairs, finding)?;
-        let propose = |plan: &Plan| {
-            Some(Proposal {
-                necessity: self.unjudged(finding, input.repairs, input.fleet)?,
-                planned: Shift::of(&finding.subject, plan)?,
-                finding: finding.clone(),
-                repair: repair.clone(),
-            })
-        };
-        match decision {
-            Decision::Start { plan, .. } => propose(plan),
-            // A step that is refused again and again must not cancel maintenance each time.
-            Decision::Preempt { .. } => {
-                propose(&trued_planner::plan::plan(finding, repair, input.fleet, input.seed).ok()?)
-            }
-            Decision::Defer { .. } => None,
+            self.start_judging(shared, fleet, running, seed, proposals, started);
         }
     }
 
     fn start_judging(
         &mut self,
         shared: &ControllerContext,
-        input: &SchedulerInput<'_>,
-        proposals: BTreeMap<RepositoryId, Proposal>,
+        fleet: &FleetView,
+        running: &[Attempt],
+        seed: u64,
+        mut proposals: Vec<Proposal>,
         started: Vec<Shift>,
     ) {
-        self.batch = proposals.keys().copied().collect();
-        self.rulings.retain(|id, _| !proposals.contains_key(id));
-        let running = input.running.iter();
-        let running = running.filter_map(|attempt| Shift::of(&attempt.subject, &attempt.plan));
+        proposals.sort_by_key(|proposal| proposal.planned.repository);
+        self.batch = proposals.iter().map(|proposal| proposal.planned.repository).collect();
+        self.rulings.retain(|id, _| !self.batch.contains(id));
+        let running =
+            running.iter().filter_map(|attempt| Shift::of(&attempt.subject, &attempt.plan));
         let accepted = self.rulings.values().filter_map(|(ruling, _)| ruling.step.clone().ok());
         let evaluator =
             self.evaluator.get_or_insert_with(|| shared.source.clone().with_session_reuse());
         let judge = Judge {
             evaluator: evaluator.clone(),
             definitions: shared.definitions.current(),
-            fleet: input.fleet.clone(),
+            fleet: fleet.clone(),
             in_flight: running.chain(started).chain(accepted).collect(),
-            seed: input.seed,
+            seed,
             started_at: Instant::now(),
         };
         let trigger = shared.trigger.clone();
         self.running.spawn(async move {
-            let judgement = judge.rule_on(proposals.into_values().collect()).await;
+            let judgement = judge.rule_on(proposals).await;
             trigger.dispatch();
             judgement
         });

@@ -46,15 +46,26 @@ impl Fixture {
         self.shared.definitions.refresh().await.unwrap();
     }
 
-    fn check(&mut self, selected: Vec<Finding>) -> CheckedFindings {
-        self.rules.check(&self.shared, &self.fileservers, selected, self.now)
+    fn ask(&mut self, findings: &[Finding]) -> RuleAnswers {
+        self.rules.ask(&self.shared, &self.fileservers, &Vec::from_iter(findings), self.now)
+    }
+
+    /// Returns the findings that do not wait for a query.
+    fn answered(&mut self, mut findings: Vec<Finding>) -> Vec<Finding> {
+        let results = self.ask(&findings).rule_results;
+        findings.retain(|finding| !awaits_row_rules(&self.shared.repairs(), &results, finding));
+        findings
     }
 
     /// Runs a round for one repository. Returns its first result, or `None` if the finding waits.
     fn round(&mut self, repository: i64) -> Option<Result<Vec<i64>, Arc<str>>> {
-        let checked = self.check(vec![under_replicated(1, repository)]);
-        assert_eq!(checked.findings.len(), checked.rule_results.len());
-        let result = checked.rule_results.into_values().flatten().next()?;
+        let finding = under_replicated(1, repository);
+        let results = self.ask(std::slice::from_ref(&finding)).rule_results;
+        assert_eq!(
+            awaits_row_rules(&self.shared.repairs(), &results, &finding),
+            results.is_empty()
+        );
+        let result = results.into_values().flatten().next()?;
         Some(result.error.map_or_else(|| Ok(result.forbidden.iter().map(|id| id.0).collect()), Err))
     }
 
@@ -71,9 +82,9 @@ impl Fixture {
     /// Runs rounds until the first repository's finding no longer waits, and records the results.
     async fn recorded(&mut self) -> RuleResult {
         loop {
-            let checked = self.check(vec![under_replicated(1, 1)]);
-            let checked = checked.record(self.fleet.db(), &self.fileservers).await.unwrap();
-            if let Some(result) = checked.rule_results.into_values().flatten().next() {
+            let answers = self.ask(&[under_replicated(1, 1)]);
+            let results = answers.record(self.fleet.db(), &self.fileservers).await.unwrap();
+            if let Some(result) = results.into_values().flatten().next() {
                 return result;
             }
             self.rules.finish_queries().await;
@@ -89,13 +100,13 @@ impl Fixture {
 async fn only_enforced_rules_and_new_replicas_cause_a_query() {
     let mut fixture = Fixture::new().await;
     fixture.activate("observe", "fileserver = 'fs-2'").await;
-    assert_eq!(fixture.check(vec![under_replicated(1, 1)]).findings.len(), 1);
+    assert_eq!(fixture.answered(vec![under_replicated(1, 1)]).len(), 1);
     assert!(!fixture.is_querying());
     fixture.activate("repair", "fileserver = 'fs-2'").await;
     let resync = replica_finding(2, Step::Resync, 2, 1);
-    assert_eq!(fixture.check(vec![resync.clone()]).findings.len(), 1);
+    assert_eq!(fixture.answered(vec![resync.clone()]).len(), 1);
     assert!(!fixture.is_querying());
-    assert_eq!(fixture.check(vec![under_replicated(1, 1), resync.clone()]).findings, [resync]);
+    assert_eq!(fixture.answered(vec![under_replicated(1, 1), resync.clone()]), [resync]);
     assert!(fixture.is_querying());
 }
 
@@ -228,10 +239,10 @@ async fn batch_is_read_again_when_the_round_selects_other_findings() {
 async fn move_waits_until_this_controller_enforces_its_rule() {
     let mut fixture = Fixture::new().await;
     let finding = Finding { goal: "rule".into(), ..replica_finding(1, Step::Move, 1, 1) };
-    let is_unavailable = |checked: CheckedFindings| {
-        checked.rule_results.values().flatten().any(|result| result.error.is_some())
+    let is_unavailable = |answers: RuleAnswers| {
+        answers.rule_results.values().flatten().any(|result| result.error.is_some())
     };
-    assert!(is_unavailable(fixture.check(vec![finding.clone()])));
+    assert!(is_unavailable(fixture.ask(std::slice::from_ref(&finding))));
     fixture.activate("observe", "fileserver = 'fs-1'").await;
-    assert!(is_unavailable(fixture.check(vec![finding])));
+    assert!(is_unavailable(fixture.ask(&[finding])));
 }
