@@ -477,7 +477,7 @@ pub enum StrictRuleCheck {
 pub enum Scheduling {
     /// Is never cancelled for another finding.
     Uninterrupted,
-    /// May be cancelled for a more urgent finding.
+    /// Is cancelled only to restore service or to save a last replica.
     Preemptible,
     /// Preemptible, and [optional](Step::is_optional) at a low priority.
     Check,

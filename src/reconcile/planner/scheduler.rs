@@ -7,6 +7,8 @@
 pub(crate) mod limits;
 mod order;
 pub mod oscillation;
+mod precedence;
 mod round;
 
-pub use round::{DEPRIORITIZE_AFTER, Decision, SchedulerInput, schedule};
+pub use precedence::DEPRIORITIZE_AFTER;
+pub use round::{Decision, SchedulerInput, schedule};

@@ -6,6 +6,9 @@
 
 use super::limits::LimitTracker;
 use super::order::FindingOrder;
+use super::precedence::{
+    DEPRIORITIZE_AFTER, displaces_optional, is_optional, preempts, restores_service,
+};
 use crate::plan::plan_with_load;
 use crate::view::FleetView;
 use crate::{Repair, RepairSet};
@@ -14,20 +17,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use trued_model::Timestamp;
 use trued_model::attempt::{Attempt, Plan};
-use trued_model::finding::{Deferral, Finding, PriorityClass, Subject};
+use trued_model::finding::{Deferral, Finding, Subject};
 use trued_model::id::AttemptId;
 use trued_model::step::Step;
-
-/// After this many ineffective attempts, other findings for the same subject go first, since one of
-/// them may be the real fix.
-pub const DEPRIORITIZE_AFTER: i32 = 3;
-
-/// After this many attempts, optional work no longer gives way to routine work. Otherwise a scrub
-/// would never finish on a mirror that is pulled every minute.
-const MAX_YIELDS: i32 = 20;
-
-/// Work below this priority is routine. An operator's request has at least this priority.
-const REQUEST_PRIORITY: i32 = 100;
 
 /// 2^64 divided by the golden ratio, which spreads consecutive finding IDs over all bits of a seed.
 const SEED_MULTIPLIER: u64 = 0x9E37_79B9_7F4A_7C15;
@@ -157,30 +149,6 @@ fn exclusion_key(subject: &Subject, step: Step) -> Subject {
         return Subject::Key(subject.to_string());
     }
     subject.exclusion_key()
-}
-
-/// Whether a finding restores redundancy or lets pushes continue. It then takes precedence over
-/// every preemptible repair of its repository, whatever their priority.
-///
-/// A repair that keeps failing loses this precedence: it may need a check to finish and expose a
-/// corrupt source.
-fn restores_service(finding: &Finding, repairs: &RepairSet) -> bool {
-    repairs.step_of(finding).is_some_and(Step::restores_service) && !keeps_failing(finding)
-}
-
-fn keeps_failing(finding: &Finding) -> bool {
-    finding.tries.saturating_add(finding.ineffective) >= DEPRIORITIZE_AFTER
-}
-
-/// Whether a finding takes precedence over optional work, whatever their priority. One that keeps
-/// failing does not, or a mirror whose upstream is gone would interrupt every scrub.
-fn displaces_optional(finding: &Finding, repairs: &RepairSet) -> bool {
-    !is_optional(finding, repairs) && !keeps_failing(finding)
-}
-
-/// Whether a finding is [optional work](Step::is_optional).
-fn is_optional(finding: &Finding, repairs: &RepairSet) -> bool {
-    repairs.step_of(finding).is_some_and(|step| step.is_optional(finding.priority))
 }
 
 /// Groups findings by subject, for the subjects whose findings may be decided out of priority
@@ -334,38 +302,12 @@ impl<'a> DispatchRound<'a> {
             return Err(busy());
         }
         let Some(attempt) = self.attempts.get(&subject) else { return Ok(None) };
-        if self.preempts(finding, repair, attempt) { Ok(Some(attempt.id)) } else { Err(busy()) }
-    }
-
-    /// Whether a finding may cancel the live attempt of its repository.
-    fn preempts(&self, finding: &Finding, repair: &Repair, attempt: &Attempt) -> bool {
-        let repairs = self.input.repairs;
-        let preemptible = repairs.get(&attempt.repair).is_some_and(Repair::is_preemptible);
-        if !preemptible
-            || repair.step.properties().scheduling.is_maintenance()
-            || self.is_obsolete(finding, repair)
+        if preempts(finding, repair, attempt, self.input.repairs)
+            && !self.is_obsolete(finding, repair)
         {
-            return false;
-        }
-
-        let is_last_replica = finding.priority_class == PriorityClass::LastReplica;
-        let urgency = |class, priority| (class == PriorityClass::LastReplica, priority);
-        let is_more_urgent = urgency(finding.priority_class, finding.priority)
-            > urgency(attempt.priority_class, attempt.priority);
-        let is_required = !is_optional(finding, repairs);
-        if restores_service(finding, repairs) {
-            true
-        } else if attempt.plan.step == Step::PurgeUnreachable {
-            // A leaked secret stays readable until the purge ends.
-            is_last_replica
-        } else if !attempt.is_optional() {
-            // A cancelled worker runs until its next lease renewal, so two steps that write to the
-            // backup store must not replace each other.
-            is_required && is_more_urgent && !repair.step.properties().scheduling.is_background()
-        } else if attempt.number > MAX_YIELDS {
-            is_required && (is_last_replica || finding.priority >= REQUEST_PRIORITY)
+            Ok(Some(attempt.id))
         } else {
-            is_more_urgent || displaces_optional(finding, repairs)
+            Err(busy())
         }
     }
 

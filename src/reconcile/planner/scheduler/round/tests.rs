@@ -1,12 +1,14 @@
 //! Tests of single dispatch rounds, and the fixture that the properties and the simulation share.
 
 use super::*;
+use crate::scheduler::precedence::{MAX_YIELDS, REQUEST_PRIORITY};
 use crate::testing::{
     attempt, finding, fleet, repair, replica_finding, repository, under_replicated,
 };
 use proptest::prelude::*;
 use std::sync::Arc;
 use trued_model::ByteSize;
+use trued_model::finding::PriorityClass;
 use trued_model::finding::Subject;
 use trued_model::fleet::{Health, Intent, ReplicaState};
 use trued_model::id::{FileserverId, RepositoryId};
