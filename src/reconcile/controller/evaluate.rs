@@ -33,6 +33,7 @@ use slots::{EvaluationSlots, SlotClass};
 
 pub mod background_scan;
 pub(crate) mod candidate_set;
+mod debounce;
 pub(crate) mod flood;
 pub(crate) mod one_goal;
 mod slots;
@@ -192,7 +193,7 @@ impl Evaluator {
         let mut status = self.load_status(&name).await;
         let mut previous = PreviousRun::None;
         let mut last_digest: Option<String> = None;
-        let mut debounce = triggers::Debounce::default();
+        let mut debounce = debounce::Debounce::default();
         let mut debounce_until = Timestamp::EPOCH;
         while let Some(goal) = self.goal(&name) {
             let now = self.shared.query_now().await;

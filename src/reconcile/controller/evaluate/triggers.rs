@@ -20,6 +20,7 @@ use trued_model::Timestamp;
 use trued_model::goal::{GoalEvent, GoalStatus};
 use trued_runtime::telemetry::with_causes;
 
+use super::debounce::Debounce;
 use crate::ControllerContext;
 
 /// Interval between polls of the database.
@@ -28,16 +29,10 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const COMMIT_DELAY: Duration = Duration::from_secs(1);
 /// Period that the first poll covers, so that a restart loses no event.
 const STARTUP_LOOKBACK: Duration = Duration::from_mins(1);
-/// Minimum pause between an evaluation and a triggered one.
-const MIN_DEBOUNCE: Duration = Duration::from_secs(1);
 /// How much longer finished repairs wait for each finding of their goal, and at most. A large
 /// backlog has work for that long, and each evaluation reads all of it again.
 const DELAY_PER_FINDING: Duration = Duration::from_millis(2);
 const MAX_BACKLOG_DELAY: Duration = Duration::from_secs(4);
-/// The rest that an evaluation requires, as a multiple of its duration.
-const REST_FACTOR: u32 = 10;
-/// The rest that a goal may owe and still be triggered.
-const MAX_REST_OWED: Duration = Duration::from_secs(30);
 /// Age from which a triggered evaluation judges an attempt whose effect may be late.
 const LATE_EFFECT_GRACE: Duration = Duration::from_mins(2);
 
@@ -102,25 +97,6 @@ impl EventTimes {
             *at = now.min(*at);
         }
         self.latest.extend(events.into_iter().map(|event| (event, now)));
-    }
-}
-
-/// Limits the load from constant events on average, so that one slow evaluation delays nothing.
-#[derive(Debug, Default)]
-pub(crate) struct Debounce {
-    rest_owed: Duration,
-    last_ended_at: Timestamp,
-}
-
-impl Debounce {
-    /// Records an evaluation, and returns the earliest time of a triggered one.
-    pub(crate) fn after(&mut self, duration: Duration, ended_at: Timestamp) -> Timestamp {
-        let rested = (ended_at - duration).since(self.last_ended_at);
-        // Schedules and requests do not wait, so they could pile up a debt without end.
-        let carried = self.rest_owed.saturating_sub(rested).min(MAX_REST_OWED);
-        self.rest_owed = duration.saturating_mul(REST_FACTOR).saturating_add(carried);
-        self.last_ended_at = ended_at;
-        ended_at + self.rest_owed.saturating_sub(MAX_REST_OWED).max(MIN_DEBOUNCE)
     }
 }
 
@@ -230,26 +206,6 @@ mod tests {
         assert_eq!(run_at(&times, 380_000), Some(at(5_000)));
         times.record([GoalEvent::ReplicaStale].into(), at(9));
         assert_eq!(run_at(&times, 380_000), Some(at(1_000)));
-    }
-
-    #[test]
-    fn one_slow_evaluation_does_not_delay_the_next() {
-        let mut debounce = Debounce::default();
-        let mut now = at(0);
-        for duration in [50, 1_700, 500, 50].map(Duration::from_millis) {
-            let ended_at = now + duration;
-            now = debounce.after(duration, ended_at);
-            assert_eq!(now, ended_at + MIN_DEBOUNCE);
-        }
-    }
-
-    #[test]
-    fn constant_events_use_at_most_a_tenth_of_the_time() {
-        for duration in [20, 300, 2_900, 40_000].map(Duration::from_millis) {
-            let mut debounce = Debounce::default();
-            let end = (0..200).fold(at(0), |now, _| debounce.after(duration, now + duration));
-            assert!(end.since(at(0)) >= duration * 200 * 10, "{duration:?}");
-        }
     }
 
     #[test]
