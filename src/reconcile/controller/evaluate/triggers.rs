@@ -36,17 +36,25 @@ const MAX_BACKLOG_DELAY: Duration = Duration::from_secs(4);
 /// Age from which a triggered evaluation judges an attempt whose effect may be late.
 const LATE_EFFECT_GRACE: Duration = Duration::from_mins(2);
 
-/// The events known to this controller. Times are by the database clock.
+/// The events known to this controller.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct EventTimes {
-    /// When each event was last noticed.
-    latest: BTreeMap<GoalEvent, Timestamp>,
-    /// Goals that had an unchecked repair at the last poll, with the time of that poll.
-    repaired: BTreeMap<String, Timestamp>,
-    /// When each goal was last noticed to have a finding for a repository that another repaired.
-    affected: BTreeMap<String, Timestamp>,
+    /// When each was last noticed, by the database's clock.
+    noticed_at: BTreeMap<Trigger, Timestamp>,
     /// Goals whose circuit breaker was tripped at the last poll.
     tripped: BTreeSet<String>,
+}
+
+/// A reason to evaluate a goal early.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+enum Trigger {
+    /// Concerns every goal that lists the event.
+    Fleet(GoalEvent),
+    /// A repair of this goal awaits its check. Unlike the others, this is a state, which each poll
+    /// reports until an evaluation has finished.
+    OwnRepair(String),
+    /// Another goal has repaired a repository for which this one has a finding.
+    OtherRepair(String),
 }
 
 impl EventTimes {
@@ -56,16 +64,16 @@ impl EventTimes {
     }
 
     fn pending(&self, goal: &Goal, status: &GoalStatus) -> impl Iterator<Item = GoalEvent> {
-        let noticed_at = move |event: &GoalEvent| match event {
+        let is_new = move |trigger: Trigger| {
+            self.noticed_at.get(&trigger).is_some_and(|at| Some(*at) >= status.evaluated_at)
+        };
+        goal.triggers.iter().copied().filter(move |event| match event {
             GoalEvent::RepairFinished => {
-                self.repaired.get(&goal.name).max(self.affected.get(&goal.name))
+                is_new(Trigger::OwnRepair(goal.name.clone()))
+                    || is_new(Trigger::OtherRepair(goal.name.clone()))
             }
-            event => self.latest.get(event),
-        };
-        let is_new = move |event: &GoalEvent| {
-            noticed_at(event).is_some_and(|at| Some(*at) >= status.evaluated_at)
-        };
-        goal.triggers.iter().copied().filter(is_new)
+            event => is_new(Trigger::Fleet(*event)),
+        })
     }
 
     /// Returns the time of the goal's next triggered evaluation, if any. `earliest` is the end of
@@ -91,12 +99,12 @@ impl EventTimes {
         delays.min().filter(|_| !is_suspended).map(|delay| at + delay)
     }
 
-    fn record(&mut self, events: BTreeSet<GoalEvent>, now: Timestamp) {
+    fn record(&mut self, triggers: impl IntoIterator<Item = Trigger>, now: Timestamp) {
         // After a backward clock step, no evaluation would be later than the stored times.
-        for at in self.latest.values_mut().chain(self.affected.values_mut()) {
+        for at in self.noticed_at.values_mut() {
             *at = now.min(*at);
         }
-        self.latest.extend(events.into_iter().map(|event| (event, now)));
+        self.noticed_at.extend(triggers.into_iter().map(|trigger| (trigger, now)));
     }
 }
 
@@ -116,7 +124,9 @@ pub(crate) async fn run(shared: Arc<ControllerContext>, stop: CancellationToken)
             let raised = tokio::time::timeout_at(poll_at, shared.trigger.next_events()).await;
             if let Ok(events) = raised {
                 let now = shared.query_now().await;
-                shared.events.send_modify(|times| times.record(events, now));
+                shared
+                    .events
+                    .send_modify(|times| times.record(events.into_iter().map(Trigger::Fleet), now));
             }
             if Instant::now() < poll_at {
                 continue;
@@ -145,9 +155,10 @@ async fn poll(shared: &ControllerContext, since: Timestamp) -> Result<Timestamp>
     let tripped = breakers.iter().filter(|breaker| breaker.tripped);
 
     shared.events.send_modify(|times| {
-        times.record(events, now);
-        times.repaired = repaired.into_iter().map(|goal| (goal, now)).collect();
-        times.affected.extend(affected.into_iter().map(|goal| (goal, now)));
+        times.noticed_at.retain(|trigger, _| !matches!(trigger, Trigger::OwnRepair(_)));
+        times.record(events.into_iter().map(Trigger::Fleet), now);
+        times.record(repaired.into_iter().map(Trigger::OwnRepair), now);
+        times.record(affected.into_iter().map(Trigger::OtherRepair), now);
         times.tripped = tripped.filter_map(|breaker| breaker.goal().map(str::to_owned)).collect();
     });
     Ok(now)
@@ -177,7 +188,7 @@ mod tests {
 
     fn after(event: GoalEvent, millis: i64) -> EventTimes {
         let mut times = EventTimes::default();
-        times.record([event].into(), at(millis));
+        times.record([Trigger::Fleet(event)], at(millis));
         times
     }
 
@@ -198,13 +209,13 @@ mod tests {
     #[test]
     fn large_backlog_delays_only_the_check_of_its_repairs() {
         let mut times = EventTimes::default();
-        times.repaired.insert("g".to_owned(), at(9));
+        times.record([Trigger::OwnRepair("g".to_owned())], at(9));
         let run_at = |times: &EventTimes, findings| {
             times.run_at(&goal(), &GoalStatus { findings, ..evaluated(0, 0) }, at(0))
         };
         assert_eq!(run_at(&times, 500), Some(at(2_000)));
         assert_eq!(run_at(&times, 380_000), Some(at(5_000)));
-        times.record([GoalEvent::ReplicaStale].into(), at(9));
+        times.record([Trigger::Fleet(GoalEvent::ReplicaStale)], at(9));
         assert_eq!(run_at(&times, 380_000), Some(at(1_000)));
     }
 
@@ -212,17 +223,17 @@ mod tests {
     fn only_listed_events_and_own_repairs_trigger() {
         let mut times = after(GoalEvent::PushBurst, 9);
         let status = evaluated(1, 1);
-        times.repaired.insert("other".to_owned(), at(9));
+        times.record([Trigger::OwnRepair("other".to_owned())], at(9));
         assert!(!times.is_pending(&goal(), &status));
-        times.repaired.insert("g".to_owned(), at(9));
+        times.record([Trigger::OwnRepair("g".to_owned())], at(9));
         assert!(times.is_pending(&goal(), &status));
     }
 
     #[test]
     fn repair_by_another_goal_stays_pending_through_the_debounce() {
         let mut times = EventTimes::default();
-        times.affected.insert("g".to_owned(), at(9));
-        times.record(BTreeSet::new(), at(60_000));
+        times.record([Trigger::OtherRepair("g".to_owned())], at(9));
+        times.record([], at(60_000));
         assert!(times.is_pending(&goal(), &evaluated(1, 1)));
         assert!(!times.is_pending(&goal(), &evaluated(10, 1)));
     }
@@ -241,7 +252,7 @@ mod tests {
     #[test]
     fn backward_clock_step_does_not_trigger_forever() {
         let mut times = after(GoalEvent::ReplicaStale, 9_000_000);
-        times.record(BTreeSet::new(), at(1_000));
+        times.record([], at(1_000));
         assert!(!times.is_pending(&goal(), &evaluated(1_001, 1)));
     }
 }
