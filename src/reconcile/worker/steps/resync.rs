@@ -3,7 +3,7 @@
 //! A replica that cannot be updated in place is quarantined and rebuilt from a verified source.
 
 use super::compare::compare_all;
-use super::scrub::record_scrub;
+use super::verify::record_object_check;
 use super::{ReplicaContext, StepContext, StepResult};
 use crate::outcome::{StepOutcome, require_written, rpc_error_code};
 use crate::snapshot::RepositorySnapshot;
@@ -165,8 +165,10 @@ async fn verify_source(
     };
     let response = response.map_err(|error| StepOutcome::from_rpc_error(error, blame))?;
 
-    if let Some(source_id) = blame {
-        record_scrub(ctx, source_id, &response).await?;
+    if let Some(source_id) = blame
+        && response.deep
+    {
+        record_object_check(ctx, source_id, &response).await?;
     }
     if let Some(problem) = response.problem {
         return Err(StepOutcome::BadSource {

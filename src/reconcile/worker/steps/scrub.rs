@@ -3,21 +3,23 @@
 //! A scrub can take hours and runs alongside pushes. Corruption is recorded regardless of version.
 //! A clean result is recorded too, and the checksum is then compared as in the verify step.
 
-use super::verify::{accept_unreadable, record_verification};
+use super::verify::{accept_unreadable, found_corrupt, record_object_check, record_verification};
 use super::{ReplicaContext, StepContext, StepResult};
-use crate::outcome::{StepOutcome, require_written};
+use crate::outcome::StepOutcome;
 use crate::snapshot::RepositorySnapshot;
 use trued_db::storage::maintenance;
-use trued_model::id::FileserverId;
 use trued_model::wire::{ScrubRequest, VerifyResponse, calls};
 
 pub(super) async fn run(step: StepContext<'_>) -> StepResult {
     let (ctx, snapshot) = step.load_replica(RepositorySnapshot::require_replica).await?;
-    let mut response = request_scrub(&ctx, &snapshot).await?;
-    // The agent stops at the first problem, so more corruption may remain. Recording the replica as
-    // corrupt completes the scrub and forces a rebuild. Otherwise the scrub would stay due after
-    // the resync and back off as ineffective.
-    response.deep |= response.problem.is_some();
+    let response = request_scrub(&ctx, &snapshot).await?;
+    if let Some(problem) = &response.problem {
+        // The agent stops at the first problem, so more corruption may remain. Recording the
+        // replica as corrupt completes the scrub and forces a rebuild. Otherwise the scrub would
+        // stay due after the resync and back off as ineffective.
+        record_object_check(&ctx, ctx.destination_id(), &response).await?;
+        return Ok(found_corrupt(problem));
+    }
     record_verification(&ctx, snapshot, response).await
 }
 
@@ -32,29 +34,4 @@ async fn request_scrub(
     let agents = ctx.agents().in_background(ctx.is_background());
     let result = agents.run(calls::Scrub, destination, ctx.scope(), &request, ctx.control).await;
     accept_unreadable(result)
-}
-
-/// Records the result of a full object check, if the agent ran one. Returns the final outcome if it
-/// found corruption.
-pub(super) async fn record_scrub(
-    ctx: &ReplicaContext<'_>,
-    fileserver_id: FileserverId,
-    response: &VerifyResponse,
-) -> Result<Option<StepOutcome>, StepOutcome> {
-    if !response.deep {
-        return Ok(None);
-    }
-    let db = &ctx.worker.database;
-    let repository = ctx.repository;
-    let epoch = ctx.epoch();
-    let Some(problem) = &response.problem else {
-        require_written(maintenance::record_scrub(db, repository, fileserver_id, epoch).await?)?;
-        return Ok(None);
-    };
-    let generation = response.generation;
-    let recorded =
-        maintenance::record_corruption(db, repository, fileserver_id, epoch, problem, generation)
-            .await?;
-    require_written(recorded)?;
-    Ok(Some(StepOutcome::succeeded(format!("corrupt: {problem}"))))
 }

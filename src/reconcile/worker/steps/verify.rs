@@ -1,13 +1,14 @@
 //! The verify step: checks a replica on disk and records the result.
 
 use super::compare::is_outdated;
-use super::scrub::record_scrub;
 use super::{ReplicaContext, StepContext, StepResult, is_corrupt_or_missing};
-use crate::outcome::StepOutcome;
+use crate::outcome::{StepOutcome, require_written};
 use crate::snapshot::RepositorySnapshot;
 use trued_db::storage::guards::WriteOutcome;
+use trued_db::storage::maintenance;
 use trued_db::storage::replicas::{PackStats, ReplicaMeasurement, record};
 use trued_model::ByteSize;
+use trued_model::id::FileserverId;
 use trued_model::wire::{ChecksumRequest, VerifyResponse, calls};
 use trued_rpc::CallError;
 use trued_runtime::telemetry::with_causes;
@@ -30,8 +31,11 @@ pub(super) async fn record_verification(
     mut response: VerifyResponse,
 ) -> StepResult {
     for round in 1..=ctx.worker.settings.max_rounds {
-        if let Some(outcome) = record_scrub(ctx, ctx.destination_id(), &response).await? {
-            return Ok(outcome);
+        if response.deep {
+            record_object_check(ctx, ctx.destination_id(), &response).await?;
+            if let Some(problem) = &response.problem {
+                return Ok(found_corrupt(problem));
+            }
         }
 
         let version = snapshot.repository.version;
@@ -46,7 +50,7 @@ pub(super) async fn record_verification(
         match recorded {
             WriteOutcome::Written => {
                 update_identity(ctx, &snapshot).await;
-                return Ok(StepOutcome::succeeded(result_message(&snapshot, &response)));
+                return Ok(verdict(&snapshot, &response));
             }
             WriteOutcome::StaleEpoch => return Err(StepOutcome::superseded()),
             WriteOutcome::RepositoryChanged => ctx.pause_pushes(round).await?,
@@ -57,6 +61,25 @@ pub(super) async fn record_verification(
         response = request_verify(ctx, &snapshot).await?;
     }
     Err(StepOutcome::failed("concurrent pushes interrupted every verification of the replica"))
+}
+
+/// Records the result of a check of every object. It holds whatever the replica's version, because
+/// no push mends or damages stored objects.
+pub(super) async fn record_object_check(
+    ctx: &ReplicaContext<'_>,
+    fileserver: FileserverId,
+    response: &VerifyResponse,
+) -> Result<(), StepOutcome> {
+    let db = &ctx.worker.database;
+    let id = ctx.repository;
+    let epoch = ctx.epoch();
+    require_written(match &response.problem {
+        None => maintenance::record_scrub(db, id, fileserver, epoch).await?,
+        Some(problem) => {
+            let generation = response.generation;
+            maintenance::record_corruption(db, id, fileserver, epoch, problem, generation).await?
+        }
+    })
 }
 
 /// Updates the identity stored next to the replica, for example after a rename. The database may
@@ -120,12 +143,17 @@ fn build_measurement(ctx: &ReplicaContext<'_>, response: &VerifyResponse) -> Rep
     }
 }
 
-fn result_message(snapshot: &RepositorySnapshot, response: &VerifyResponse) -> String {
+fn verdict(snapshot: &RepositorySnapshot, response: &VerifyResponse) -> StepOutcome {
     match (&response.problem, response.checksum) {
-        (Some(problem), _) => format!("corrupt: {problem}"),
+        (Some(problem), _) => found_corrupt(problem),
         (None, checksum) if checksum.is_some() && checksum == snapshot.repository.checksum => {
-            "healthy".into()
+            StepOutcome::succeeded("healthy")
         }
-        _ => "refs differ from the authoritative refs".into(),
+        _ => StepOutcome::succeeded("refs differ from the authoritative refs"),
     }
+}
+
+/// A check that finds damage has done its work. Another goal repairs the replica.
+pub(super) fn found_corrupt(problem: &str) -> StepOutcome {
+    StepOutcome::succeeded(format!("corrupt: {problem}"))
 }
