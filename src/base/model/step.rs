@@ -69,6 +69,8 @@ impl Step {
             Self::Resync => StepProperties {
                 subject: Some(SubjectKind::Replica),
                 outlives_repository: false,
+                runs_on_worker: false,
+                depends_on_policy: false,
                 purpose: Purpose::Redundancy,
                 scheduling: Scheduling::Uninterrupted,
                 impact: Impact::KeepsData,
@@ -82,6 +84,8 @@ impl Step {
             Self::Replicate => StepProperties {
                 subject: Some(SubjectKind::Repository),
                 outlives_repository: false,
+                runs_on_worker: false,
+                depends_on_policy: true,
                 purpose: Purpose::Redundancy,
                 scheduling: Scheduling::Uninterrupted,
                 impact: Impact::KeepsData,
@@ -95,6 +99,8 @@ impl Step {
             Self::Restore => StepProperties {
                 subject: Some(SubjectKind::Repository),
                 outlives_repository: false,
+                runs_on_worker: true,
+                depends_on_policy: true,
                 purpose: Purpose::Availability,
                 scheduling: Scheduling::Uninterrupted,
                 impact: Impact::KeepsData,
@@ -108,6 +114,8 @@ impl Step {
             Self::Move => StepProperties {
                 subject: Some(SubjectKind::Replica),
                 outlives_repository: false,
+                runs_on_worker: false,
+                depends_on_policy: true,
                 purpose: Purpose::Prevention,
                 scheduling: Scheduling::Uninterrupted,
                 impact: Impact::KeepsData,
@@ -121,6 +129,8 @@ impl Step {
             Self::MoveRemoved => StepProperties {
                 subject: Some(SubjectKind::Replica),
                 outlives_repository: true,
+                runs_on_worker: false,
+                depends_on_policy: true,
                 purpose: Purpose::Policy,
                 scheduling: Scheduling::Uninterrupted,
                 impact: Impact::Deletes("moves the replicas of removed repositories"),
@@ -134,6 +144,8 @@ impl Step {
             Self::Verify => StepProperties {
                 subject: Some(SubjectKind::Replica),
                 outlives_repository: false,
+                runs_on_worker: false,
+                depends_on_policy: false,
                 purpose: Purpose::Consistency,
                 scheduling: Scheduling::Check,
                 impact: Impact::KeepsData,
@@ -142,6 +154,8 @@ impl Step {
             Self::Scrub => StepProperties {
                 subject: Some(SubjectKind::Replica),
                 outlives_repository: false,
+                runs_on_worker: false,
+                depends_on_policy: false,
                 purpose: Purpose::Prevention,
                 scheduling: Scheduling::Maintenance,
                 impact: Impact::KeepsData,
@@ -150,6 +164,8 @@ impl Step {
             Self::Repack => StepProperties {
                 subject: Some(SubjectKind::Replica),
                 outlives_repository: false,
+                runs_on_worker: false,
+                depends_on_policy: true,
                 purpose: Purpose::Policy,
                 scheduling: Scheduling::Maintenance,
                 impact: Impact::KeepsData,
@@ -158,6 +174,8 @@ impl Step {
             Self::PurgeUnreachable => StepProperties {
                 subject: Some(SubjectKind::Replica),
                 outlives_repository: false,
+                runs_on_worker: false,
+                depends_on_policy: true,
                 purpose: Purpose::Policy,
                 scheduling: Scheduling::Preemptible,
                 impact: Impact::Deletes("deletes unreachable objects"),
@@ -166,6 +184,8 @@ impl Step {
             Self::Resume => StepProperties {
                 subject: Some(SubjectKind::Replica),
                 outlives_repository: false,
+                runs_on_worker: false,
+                depends_on_policy: true,
                 purpose: Purpose::Consistency,
                 scheduling: Scheduling::Uninterrupted,
                 impact: Impact::KeepsData,
@@ -179,6 +199,8 @@ impl Step {
             Self::Remove => StepProperties {
                 subject: Some(SubjectKind::Replica),
                 outlives_repository: false,
+                runs_on_worker: false,
+                depends_on_policy: true,
                 purpose: Purpose::Cleanup,
                 scheduling: Scheduling::Uninterrupted,
                 impact: Impact::Deletes("removes replicas"),
@@ -192,6 +214,8 @@ impl Step {
             Self::Purge => StepProperties {
                 subject: Some(SubjectKind::Replica),
                 outlives_repository: true,
+                runs_on_worker: false,
+                depends_on_policy: true,
                 purpose: Purpose::Cleanup,
                 scheduling: Scheduling::Uninterrupted,
                 impact: Impact::Deletes("deletes replicas"),
@@ -205,6 +229,8 @@ impl Step {
             Self::RecoverPush => StepProperties {
                 subject: Some(SubjectKind::Repository),
                 outlives_repository: false,
+                runs_on_worker: false,
+                depends_on_policy: false,
                 purpose: Purpose::Availability,
                 scheduling: Scheduling::Uninterrupted,
                 impact: Impact::KeepsData,
@@ -213,6 +239,8 @@ impl Step {
             Self::SetReplication => StepProperties {
                 subject: Some(SubjectKind::Repository),
                 outlives_repository: false,
+                runs_on_worker: true,
+                depends_on_policy: true,
                 purpose: Purpose::Policy,
                 scheduling: Scheduling::Uninterrupted,
                 impact: Impact::SetsFactor,
@@ -226,6 +254,8 @@ impl Step {
             Self::BackUp => StepProperties {
                 subject: Some(SubjectKind::Repository),
                 outlives_repository: true,
+                runs_on_worker: true,
+                depends_on_policy: true,
                 purpose: Purpose::Backup,
                 scheduling: Scheduling::Background,
                 impact: Impact::KeepsData,
@@ -234,6 +264,8 @@ impl Step {
             Self::VerifyBackup => StepProperties {
                 subject: Some(SubjectKind::Repository),
                 outlives_repository: true,
+                runs_on_worker: true,
+                depends_on_policy: true,
                 purpose: Purpose::Backup,
                 scheduling: Scheduling::Maintenance,
                 impact: Impact::KeepsData,
@@ -242,6 +274,8 @@ impl Step {
             Self::ExpireBackups => StepProperties {
                 subject: Some(SubjectKind::Repository),
                 outlives_repository: true,
+                runs_on_worker: true,
+                depends_on_policy: true,
                 purpose: Purpose::Policy,
                 scheduling: Scheduling::Background,
                 impact: Impact::Deletes("deletes backups"),
@@ -250,6 +284,8 @@ impl Step {
             Self::ReconcileLfs => StepProperties {
                 subject: Some(SubjectKind::Repository),
                 outlives_repository: true,
+                runs_on_worker: true,
+                depends_on_policy: true,
                 purpose: Purpose::Consistency,
                 scheduling: Scheduling::Background,
                 impact: Impact::KeepsData,
@@ -258,6 +294,8 @@ impl Step {
             Self::ScrubLfs => StepProperties {
                 subject: Some(SubjectKind::Repository),
                 outlives_repository: false,
+                runs_on_worker: true,
+                depends_on_policy: true,
                 purpose: Purpose::Prevention,
                 scheduling: Scheduling::Maintenance,
                 impact: Impact::KeepsData,
@@ -266,6 +304,8 @@ impl Step {
             Self::PullMirror => StepProperties {
                 subject: Some(SubjectKind::Repository),
                 outlives_repository: false,
+                runs_on_worker: true,
+                depends_on_policy: true,
                 purpose: Purpose::Policy,
                 scheduling: Scheduling::Uninterrupted,
                 impact: Impact::KeepsData,
@@ -274,6 +314,8 @@ impl Step {
             Self::RemoveRepository => StepProperties {
                 subject: Some(SubjectKind::Repository),
                 outlives_repository: false,
+                runs_on_worker: true,
+                depends_on_policy: true,
                 purpose: Purpose::Policy,
                 scheduling: Scheduling::Uninterrupted,
                 impact: Impact::Deletes("removes repositories"),
@@ -287,6 +329,8 @@ impl Step {
             Self::Notify => StepProperties {
                 subject: None,
                 outlives_repository: false,
+                runs_on_worker: true,
+                depends_on_policy: false,
                 purpose: Purpose::Policy,
                 scheduling: Scheduling::Uninterrupted,
                 impact: Impact::Reports,
@@ -295,6 +339,8 @@ impl Step {
             Self::Exec => StepProperties {
                 subject: None,
                 outlives_repository: false,
+                runs_on_worker: true,
+                depends_on_policy: true,
                 purpose: Purpose::Policy,
                 scheduling: Scheduling::Uninterrupted,
                 impact: Impact::RunsProgram,
@@ -329,11 +375,8 @@ impl Step {
         self.properties().impact == Impact::RunsProgram
     }
 
-    /// Whether a worker does the work itself, with its own CPU, disk, network or database
-    /// connections. During any other step, it mostly waits for an agent.
     pub const fn runs_on_worker(self) -> bool {
-        !matches!(self.properties().subject, Some(SubjectKind::Replica))
-            && !matches!(self, Self::Replicate | Self::RecoverPush)
+        self.properties().runs_on_worker
     }
 
     /// Whether the step leaves the repair itself to a person or another system.
@@ -349,13 +392,8 @@ impl Step {
         }
     }
 
-    /// Whether a policy or labels that are still unknown could forbid this step. The others only
-    /// check or mend a replica where it already is.
     pub const fn depends_on_policy(self) -> bool {
-        !matches!(
-            self,
-            Self::Resync | Self::Verify | Self::Scrub | Self::RecoverPush | Self::Notify
-        )
+        self.properties().depends_on_policy
     }
 
     pub const fn changes_placement(self) -> bool {
@@ -404,6 +442,12 @@ pub struct StepProperties {
     pub subject: Option<SubjectKind>,
     /// Also runs after its repository was removed or purged.
     pub outlives_repository: bool,
+    /// A worker does the work itself, with its own CPU, disk, network or database connections.
+    /// During any other step, it mostly waits for an agent.
+    pub runs_on_worker: bool,
+    /// A policy or labels that are still unknown could forbid it. The other steps only check or
+    /// mend a replica where it already is.
+    pub depends_on_policy: bool,
     pub purpose: Purpose,
     pub scheduling: Scheduling,
     pub impact: Impact,
