@@ -15,4 +15,4 @@ SELECT repository_id, fileserver_id, bytes, replication_factor,
     OR (state = 'removing'
         AND (SELECT count(*) FROM replica_details d
               WHERE d.repository_id = r.repository_id
-                AND d.attempt_step = 'remove' AND d.attempt_goal <> :goal) = 0);
+                AND d.attempt_removes AND d.attempt_goal <> :goal) = 0);

@@ -59,6 +59,94 @@ ALTER TABLE fleet_settings ADD COLUMN max_utilization BIGINT NOT NULL DEFAULT 90
 -- Set if the row records that a goal raised a replication factor, which costs no budget.
 ALTER TABLE destructive_actions ADD COLUMN raised_to BIGINT;
 
+-- The properties of repair steps, which `trued migrate` copies from the binary.
+CREATE TABLE steps (
+    name                TEXT PRIMARY KEY,
+    transfers_data      BOOLEAN NOT NULL,   -- sends up to the attempt's bytes to its destination
+    places_copy         BOOLEAN NOT NULL,   -- copies a repository, even a removed one, to a further fileserver
+    adds_replica        BOOLEAN NOT NULL,   -- a move both adds and drops one
+    drops_replica       BOOLEAN NOT NULL,
+    sets_factor         BOOLEAN NOT NULL,
+    purges_replica      BOOLEAN NOT NULL,   -- deletes its files for good
+    outlives_repository BOOLEAN NOT NULL,   -- also runs after the repository was removed
+    runs_program        BOOLEAN NOT NULL
+);
+
+-- Bytes in transit per fileserver, which disk_used does not reflect yet:
+--   arriving  transfers that are queued or running
+--   landed    new copies that finished since the last heartbeat
+--   leaving   replicas being moved or removed, plus quarantine if whole_disk is set, or else
+--             replicas quarantined since the last heartbeat
+-- A resync may transfer a whole repository but mostly adds little, so it is arriving without raising
+-- the utilization.
+-- inodes_in and inodes_out estimate the same in inodes, at Inodes::PER_REPLICA for each replica.
+-- A base leaves only with the last replica that links it.
+-- Correlated subqueries force index lookups regardless of planner estimates.
+CREATE OR REPLACE VIEW fileserver_flows AS
+  SELECT f.id AS fileserver_id, CAST(COALESCE(sum(m.arriving), 0) AS BIGINT) AS arriving,
+         CAST(COALESCE(sum(m.landed), 0) AS BIGINT) AS landed, CAST(COALESCE(sum(m.leaving), 0) AS BIGINT) AS leaving,
+         CAST(COALESCE(sum(m.replicas_in * per_replica.inodes), 0) AS BIGINT) AS inodes_in,
+         CAST(COALESCE(sum(m.replicas_out * per_replica.inodes), 0) AS BIGINT) AS inodes_out,
+         CAST(f.disk_used + COALESCE(sum(m.arriving * m.replicas_in + COALESCE(m.landed, 0) - m.leaving), 0)
+              AS DOUBLE PRECISION)
+           / NULLIF(f.capacity, 0) AS byte_utilization,
+         CAST(f.inodes_used + COALESCE(sum((m.replicas_in - m.replicas_out) * per_replica.inodes), 0)
+              AS DOUBLE PRECISION)
+           / NULLIF(f.inodes_total, 0) AS inode_utilization
+    FROM fileservers f
+    LEFT JOIN (SELECT a.destination_id AS fileserver_id, a.bytes AS arriving, 0 AS landed, 0 AS leaving,
+                      CASE WHEN s.places_copy THEN 1 ELSE 0 END AS replicas_in, 0 AS replicas_out
+                 FROM attempts a
+                 JOIN steps s ON s.name = a.step
+                WHERE s.transfers_data
+               UNION ALL
+               SELECT g.id, 0, (SELECT sum(h.bytes) FROM attempt_history h
+                                 WHERE h.destination_id = g.id AND h.finished_at > g.seen_at - 3000
+                                   AND h.finished_at > (SELECT now FROM clock) - 120000
+                                   AND h.outcome = 'succeeded'
+                                   AND h.step IN (SELECT name FROM steps WHERE places_copy)), 0,
+                      (SELECT count(*) FROM attempt_history h
+                        WHERE h.destination_id = g.id AND h.finished_at > g.seen_at - 3000
+                          AND h.finished_at > (SELECT now FROM clock) - 120000
+                          AND h.outcome = 'succeeded'
+                          AND h.step IN (SELECT name FROM steps WHERE places_copy)), 0
+                 FROM fileservers g
+               UNION ALL
+               SELECT (SELECT d.fileserver_id FROM findings d WHERE d.id = a.finding_id), 0, 0,
+                      COALESCE((SELECT r.bytes - COALESCE((SELECT r.shared_bytes FROM fileserver_bases b
+                                                            WHERE b.base_id = r.base_id
+                                                              AND b.fileserver_id = r.fileserver_id AND b.links > 1), 0)
+                                  FROM replicas r
+                                 WHERE r.repository_id = a.repository_id AND r.base_id IS NOT NULL
+                                   AND r.fileserver_id = (SELECT d.fileserver_id FROM findings d
+                                                           WHERE d.id = a.finding_id)), a.bytes), 0, 1
+                 FROM attempts a
+                WHERE a.step IN (SELECT name FROM steps WHERE adds_replica AND drops_replica)
+               UNION ALL
+               SELECT gone.fileserver_id, 0, 0,
+                      gone.own_bytes + COALESCE((SELECT b.bytes FROM fileserver_bases b
+                                                  WHERE b.base_id = gone.base_id AND b.fileserver_id = gone.fileserver_id
+                                                    AND b.links = gone.links), 0), 0, gone.links
+                 FROM (SELECT fileserver_id, base_id, count(*) AS links, sum(bytes - shared_bytes) AS own_bytes
+                         FROM replicas
+                        WHERE state IN ('leaving', 'removing')
+                        GROUP BY fileserver_id, base_id) AS gone
+               UNION ALL
+               SELECT q.fileserver_id, 0, 0, sum(q.bytes), 0, count(*)
+                 FROM fileservers g
+                 JOIN quarantine q ON q.fileserver_id = g.id
+                WHERE g.whole_disk
+                GROUP BY q.fileserver_id
+               UNION ALL
+               SELECT q.fileserver_id, 0, 0, q.bytes, 0, 1
+                 FROM quarantine q
+                WHERE q.since > (SELECT now FROM clock) - 120000
+                  AND q.since > (SELECT g.seen_at FROM fileservers g
+                                  WHERE g.id = q.fileserver_id AND NOT g.whole_disk)
+              ) m ON m.fileserver_id = f.id
+   CROSS JOIN (SELECT 32 AS inodes) AS per_replica
+   GROUP BY f.id;
+
 -- == Views for the built-in goals and for the operator's ==
 
 --- - `id`, `name`: IDs have gaps and are never reused. After removal, the name is `@ID`
@@ -146,7 +234,8 @@ CREATE OR REPLACE VIEW fileserver_status AS
 ---   was never scrubbed
 --- - `last_repacked`: `repacked_at`, or the last state change if the replica was never repacked
 --- - `has_checksum`: false if the replica's refs are unknown or corrupt
---- - `attempt_goal`, `attempt_step`: the repair that is queued or running on the repository, or NULL
+--- - `attempt_goal`: the goal whose repair is queued or running on the repository, or NULL
+--- - `attempt_removes`: whether that repair removes a replica without replacing it
 ---
 --- `last_verified` and `last_scrubbed` are indexed per fileserver. For a fleet-wide age limit, use
 --- `batch: N shared by fileserver_id order by last_scrubbed`. Do not share the batch if the goal
@@ -166,7 +255,9 @@ CREATE OR REPLACE VIEW replica_details AS
          p.parent_id, r.base_id, r.shared_bytes,
          r.version, r.checksum IS NOT NULL AS has_checksum, r.state_since, r.out_of_sync_since,
          (SELECT min(a.goal) FROM attempts a WHERE a.repository_id = r.repository_id) AS attempt_goal,
-         (SELECT min(a.step) FROM attempts a WHERE a.repository_id = r.repository_id) AS attempt_step
+         (SELECT count(*) FROM attempts a
+           WHERE a.repository_id = r.repository_id
+             AND a.step IN (SELECT name FROM steps WHERE drops_replica AND NOT adds_replica)) > 0 AS attempt_removes
     FROM replicas r
     LEFT JOIN repositories p ON p.id = r.repository_id AND p.removed_at IS NULL;
 

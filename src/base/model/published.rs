@@ -123,6 +123,7 @@ pub const PUBLISHED: &[Relation] = &[
     internal("restriction_zones", NONE, "The number of zones that each restriction allows"),
     internal("restrictions", NONE, "Distinct results of the placement rules"),
     internal("stalled_repairs", NONE, "Goals with ready findings whose repair makes no progress"),
+    internal("steps", NONE, "The properties of each repair step"),
     internal("storage_limits", NONE, "The goals whose findings refuse growth now"),
     internal("tombstones", REPOSITORY, "Purged repositories and abandoned imports"),
     internal("uneven_repositories", REPOSITORY, "Repositories whose zones could be more even"),

@@ -1,5 +1,6 @@
 //! The repair steps, and one table of their properties. The planner plans each step in `plan`, and
-//! the worker runs it in `steps`. Other code asks for a property instead of listing steps.
+//! the worker runs it in `steps`. Other code asks for a property instead of listing steps. So does
+//! SQL, through the table `steps`.
 
 use crate::goal::SubjectKind;
 use crate::keyword_enum;
@@ -545,26 +546,5 @@ impl Scheduling {
 
     pub const fn is_maintenance(self) -> bool {
         matches!(self, Self::Maintenance)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn names(has_property: fn(Step) -> bool) -> Vec<&'static str> {
-        Step::ALL.iter().copied().filter(|step| has_property(*step)).map(Step::as_str).collect()
-    }
-
-    /// Views, a partial index and some statements spell these lists. Change them together.
-    #[test]
-    fn lists_of_steps_in_sql_are_complete() {
-        assert_eq!(names(Step::creates_replica), ["replicate", "move"]);
-        assert_eq!(names(Step::places_copy), ["replicate", "restore", "move", "move-removed"]);
-        assert_eq!(
-            names(|step| step.shift().is_some() || step.sets_factor()),
-            ["replicate", "move", "remove", "set-replication"]
-        );
-        assert_eq!(names(Step::runs_program), ["exec"]);
     }
 }

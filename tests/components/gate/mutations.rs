@@ -81,7 +81,7 @@ const OF_HEALING_GOALS: &[Mutation] = &[
     ("lfs-objects-intact", "state IN", "state NOT IN", Stops(Fault::MissingLfsObject)),
     ("backups-current", "due_since <=", "due_since >=", Stops(Fault::OutdatedBackup)),
     ("backups-current", "= 5m", "= 5d", Stops(Fault::OutdatedBackup)),
-    ("changes-finish", "step IS NULL", "step IS NOT NULL", OverlooksRareFault),
+    ("changes-finish", "goal IS NULL", "goal IS NOT NULL", OverlooksRareFault),
     ("replicas-scrubbed", "< :now", "> :now", OverlooksRareFault),
 ];
 

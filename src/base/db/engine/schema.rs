@@ -11,6 +11,7 @@ use crate::{Database, DatabaseError, Engine, Result};
 
 mod migrations;
 mod online;
+mod steps;
 
 pub(crate) use migrations::migrator;
 
@@ -20,7 +21,10 @@ const BASELINE_VERSION: i64 = 100;
 
 /// Compares the schema with this binary's migrations. Fails on a pre-release schema.
 pub(crate) async fn state(db: &Database) -> Result<SchemaState> {
-    Ok(compare(migrator(db.engine()), &applied_migrations(db).await?))
+    match compare(migrator(db.engine()), &applied_migrations(db).await?) {
+        SchemaState::Current if !steps::are_declared(db).await? => Ok(SchemaState::Behind(1)),
+        state => Ok(state),
+    }
 }
 
 /// Returns whether any migration was applied.
@@ -30,7 +34,9 @@ pub(crate) async fn exists(db: &Database) -> Result<bool> {
 
 /// Applies pending migrations and returns their number.
 pub(crate) async fn migrate(db: &Database) -> Result<usize> {
-    migrate_with(db, migrator(db.engine())).await
+    let applied = migrate_with(db, migrator(db.engine())).await?;
+    steps::declare(db).await?;
+    Ok(applied)
 }
 
 /// Applies the pending migrations of `migrator` and returns their number.

@@ -61,7 +61,8 @@ const PROBES: &str = r"/* change_probes::poll */
                                FROM attempt_history h
                               WHERE h.destination_id = f.id
                                 AND h.outcome = 'succeeded'
-                                AND h.step IN ('replicate', 'move')) > $1)
+                                AND h.finished_at > $1
+                                AND h.step IN (SELECT name FROM steps WHERE adds_replica)) > $1)
        UNION ALL
       SELECT 'replica-quarantined'
        WHERE (SELECT max(since) FROM quarantine) > $1

@@ -480,7 +480,9 @@ pub async fn recent_replica_changes(
            WHERE h.repository_id IN (SELECT value FROM json_each($1))
              AND h.finished_at > $2
              AND h.outcome = 'succeeded'
-             AND h.step IN ('replicate', 'remove', 'move', 'set-replication')
+             AND h.step IN (SELECT name
+                              FROM steps
+                             WHERE adds_replica OR drops_replica OR sets_factor)
              AND h.finished_at > COALESCE((SELECT max(f.retried_at)
                                              FROM findings f
                                             WHERE f.repository_id = h.repository_id),
@@ -506,7 +508,9 @@ pub async fn recent_replica_changes(
                            WHERE h.repository_id = r.id
                              AND h.finished_at > $2
                              AND h.outcome = 'succeeded'
-                             AND h.step IN ('replicate', 'remove', 'move', 'set-replication')
+                             AND h.step IN (SELECT name
+                                              FROM steps
+                                             WHERE adds_replica OR drops_replica OR sets_factor)
                              AND h.finished_at > COALESCE((SELECT max(f.retried_at)
                                                              FROM findings f
                                                             WHERE f.repository_id = r.id),

@@ -22,8 +22,8 @@ const HISTORIES: [&str; 6] =
     ["attempt_history", "audit_log", "evaluations", "finding_history", "webhook_events", "pushes"];
 const HISTORY_ROWS: i64 = 10_000;
 /// Published tables that the copy derives.
-const NOT_COPIED: [&str; 5] =
-    ["candidates", "clock", "counters", "fileserver_bases", "usage_changes"];
+const NOT_COPIED: [&str; 6] =
+    ["candidates", "clock", "counters", "fileserver_bases", "steps", "usage_changes"];
 
 /// One consistent state of the published tables.
 #[derive(Debug)]

@@ -55,7 +55,7 @@ pub async fn holders(
                          WHERE r.repository_id = a.repository_id
                            AND r.fileserver_id = a.source_id) AS base_id
                   FROM attempts a
-                 WHERE a.step IN ('replicate', 'restore', 'move', 'move-removed')) AS copies
+                 WHERE a.step IN (SELECT name FROM steps WHERE places_copy)) AS copies
          WHERE base_id {IN $1}";
     let ids = Strings(bases.iter().map(ToString::to_string).collect());
     let query = db.read(sql).bind(&ids);

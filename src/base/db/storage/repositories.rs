@@ -619,11 +619,13 @@ async fn ensure_restorable(tx: &mut Tx, id: RepositoryId) -> Result<()> {
                         FROM attempts
                        WHERE repository_id = $1
                          AND state = 'running'
-                         AND step <> 'move-removed'),
+                         AND step NOT IN (SELECT name
+                                            FROM steps
+                                           WHERE outlives_repository AND places_copy)),
                      (SELECT count(*)
                         FROM attempt_history
                        WHERE repository_id = $1
-                         AND step = 'purge'
+                         AND step IN (SELECT name FROM steps WHERE purges_replica)
                          AND outcome = 'lost'
                          AND finished_at > (SELECT now FROM clock) - $2)",
         )

@@ -60,6 +60,9 @@ fn template_name(engine: Engine) -> String {
         migration.description.hash(&mut hasher);
         migration.sql.as_str().hash(&mut hasher);
     }
+    for step in trued_model::step::Step::ALL {
+        format!("{step} {:?}", step.properties()).hash(&mut hasher);
+    }
     format!("trued_template_{:016x}", hasher.finish())
 }
 

@@ -1,6 +1,7 @@
 //! Tests that history expires by age and that nothing else is deleted.
 
 use trued_model::audit::AuditAction;
+use trued_model::step::Step;
 use trued_model::{ByteSize, Timestamp};
 
 use super::{evaluate, execute, fileservers, on_each_engine, query_i64, repository_rows};
@@ -8,6 +9,7 @@ use crate::access::audit::{self, AuditEvent};
 use crate::reconcile::goals;
 use crate::reconcile::history::{HistoryTable, RoutineHistory, expire, expire_routine};
 use crate::serving::routing::{FileserverObservation, record_observations};
+use crate::testing::query;
 use crate::topology::flows;
 
 on_each_engine! {
@@ -229,6 +231,26 @@ on_each_engine! {
             landed,
             all.iter().map(|flow| (flow.fileserver_id, flow.landed)).collect::<Vec<_>>()
         );
+    }
+
+    async fn flows_follow_the_properties_of_each_step(db) {
+        let on = fileservers(db, 1).await;
+        execute(db, "UPDATE fileservers SET capacity = 100, disk_used = 0").await;
+        for step in Step::ALL {
+            execute(db, "DELETE FROM attempts").await;
+            // The columns that 0.1 writes, too.
+            let insert = r"
+                INSERT INTO attempts (finding_id, goal, subject, repair, step, number, state,
+                                      priority_class, priority, plan, destination_id, bytes,
+                                      queued_at)
+                VALUES (1, 'g', 'key:k', 'r', $1, 1, 'queued', 0, 1, '{}', $2, 7, 1)";
+            query(db, insert).bind(step.as_str()).bind(on[0]).execute().await.unwrap();
+            let flow = flows::all(db).await.unwrap()[0];
+            assert_eq!(flow.arriving == ByteSize::new(7), step.transfers_data(), "{step}");
+            assert_eq!(flow.inodes_in > 0, step.places_copy(), "{step}");
+            let used = "SELECT count(*) FROM fileserver_flows WHERE byte_utilization > 0";
+            assert_eq!(query_i64(db, used).await > 0, step.places_copy(), "{step}");
+        }
     }
 
     async fn attempts_of_stuck_finding_are_kept(db) {

@@ -15,7 +15,7 @@ const RECOVERED: &str = "
 const DERIVED: &str = "
     _sqlx_migrations attempts backup_chains bases candidates counters due_records fileserver_bases
     findings goal_states goals_role inventory_drift leases observations owners pending_prunes
-    quarantine replicas replicas_ahead restriction_verdicts restrictions route_leases
+    quarantine replicas replicas_ahead restriction_verdicts restrictions route_leases steps
     usage_changes webhook_subscriptions";
 
 #[tokio::test]

@@ -12,7 +12,7 @@ use crate::{Database, Result};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, sqlx_macros::FromRow)]
 pub struct FileserverFlow {
     pub fileserver_id: FileserverId,
-    /// Bytes of replicas that live attempts are creating there.
+    /// Bytes that live attempts may transfer there.
     pub arriving: ByteSize,
     /// Bytes of replicas completed in the last two minutes that its last status report may not
     /// include yet.
@@ -53,7 +53,7 @@ pub async fn unreported_bytes(db: &Database) -> Result<Vec<(FileserverId, ByteSi
                                    AND h.finished_at > g.seen_at - 3000
                                    AND h.finished_at > (SELECT now FROM clock) - 120000
                                    AND h.outcome = 'succeeded'
-                                   AND h.step IN ('replicate', 'move')),
+                                   AND h.step IN (SELECT name FROM steps WHERE places_copy)),
                                0) AS BIGINT) AS landed
             FROM fileservers g
            ORDER BY g.id",

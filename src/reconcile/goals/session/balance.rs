@@ -298,7 +298,9 @@ async fn sample<S: Snapshot>(
                                          FROM attempt_history h
                                         WHERE h.repository_id = p.id
                                           AND h.destination_id + 0 = $1
-                                          AND h.step = 'move'
+                                          AND h.step IN (SELECT name
+                                                           FROM steps
+                                                          WHERE adds_replica AND drops_replica)
                                           AND h.outcome = 'succeeded'),
                                       $5) <= $5) AS bytes,
                      (SELECT string_agg(CAST(o.fileserver_id AS TEXT), ',')

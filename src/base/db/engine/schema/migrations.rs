@@ -21,6 +21,11 @@ const MIGRATIONS: &[MigrationSource] = &[
         ],
     },
     MigrationSource {
+        version: 199,
+        description: "successes",
+        files: &[SqlFile::Shared(include_str!("../../../../../migrations/0199_successes.sql"))],
+    },
+    MigrationSource {
         version: 200,
         description: "evidence",
         files: &[SqlFile::Shared(include_str!("../../../../../migrations/0200_evidence.sql"))],

@@ -320,7 +320,7 @@ pub async fn has_lost_or_obsolete(db: &Database) -> Result<CleanupNeeded> {
                                    OR (SELECT h.closed_at > (SELECT now FROM clock) - $1
                                          FROM finding_history h
                                         WHERE h.id = a.finding_id) IS NOT TRUE))
-                          OR (a.step <> 'exec'
+                          OR (a.step NOT IN (SELECT name FROM steps WHERE runs_program)
                               AND (a.source_id IN (SELECT id FROM offline)
                                    OR a.destination_id IN (SELECT id FROM offline)))) > 0
                 FROM attempts a",
@@ -427,7 +427,8 @@ impl ObsoleteReason {
                 SELECT a.id
                   FROM attempts a
                   JOIN fileservers d ON d.id = a.destination_id
-                 WHERE d.health = 'offline' AND a.step <> 'exec'
+                 WHERE d.health = 'offline'
+                   AND a.step NOT IN (SELECT name FROM steps WHERE runs_program)
                  ORDER BY a.id
                  LIMIT $1
                   {FOR UPDATE OF a SKIP LOCKED}"
