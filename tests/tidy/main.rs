@@ -15,6 +15,7 @@ mod published;
 #[path = "../testkit/reference.rs"]
 mod reference;
 mod schema;
+mod steps;
 mod tokens;
 
 use files::{File, list, production_sources, read, root};
