@@ -28,6 +28,7 @@ mod replicate;
 mod restore;
 mod resume;
 mod resync;
+mod resync_request;
 mod scrub;
 mod scrub_lfs;
 mod set_replication;

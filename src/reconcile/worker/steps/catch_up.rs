@@ -4,7 +4,7 @@
 //! pass runs under the write barrier, which stays raised until the caller has recorded the result.
 
 use super::ReplicaContext;
-use super::resync::{ResyncMode, build_request};
+use super::resync_request::{ResyncMode, build_request};
 use crate::outcome::StepOutcome;
 use crate::snapshot::RepositorySnapshot;
 use std::time::Duration;

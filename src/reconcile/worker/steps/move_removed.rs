@@ -7,7 +7,8 @@
 
 use super::redundancy::{confirm_replicas, is_trusted};
 use super::remove::quarantine;
-use super::resync::{ResyncMode, build_request, transfer_outcome};
+use super::resync::transfer_outcome;
+use super::resync_request::{ResyncMode, build_request};
 use super::{ReplicaContext, StepContext, StepResult};
 use crate::Worker;
 use crate::outcome::{StepOutcome, rpc_error_code};
