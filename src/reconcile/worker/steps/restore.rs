@@ -5,6 +5,7 @@
 //! changes that checksum first.
 
 mod evidence;
+mod lossless;
 mod points;
 mod requested;
 
@@ -15,13 +16,12 @@ use super::verify::verify;
 use super::{ReplicaContext, StepContext, StepResult, lost_record};
 use crate::outcome::{StepOutcome, require_written};
 use crate::snapshot::RepositorySnapshot;
-use points::Points;
 use trued_backup::RepositoryBackup;
 use trued_db::serving::pushes::{self, rewind};
 use trued_db::storage::{maintenance, replicas};
 use trued_git::refs::RefSnapshot;
 use trued_model::id::FileserverId;
-use trued_model::restore::{RestoreEvidence, RestoreObstacle};
+use trued_model::restore::RestoreEvidence;
 use trued_model::wire::{CopyResponse, RpcErrorCode, SalvageRequest, calls};
 use trued_rpc::CallError;
 use trued_runtime::shutdown::failpoint;
@@ -42,7 +42,7 @@ pub(super) async fn run(step: StepContext<'_>) -> StepResult {
     let restore = Restore { ctx: &ctx, snapshot, evidence, rejections };
     match rewind::pending(db, ctx.repository).await? {
         Some(request) => requested::run(restore, &request).await,
-        None => restore.without_loss().await,
+        None => lossless::run(&restore).await,
     }
 }
 
@@ -65,63 +65,6 @@ struct Restore<'a> {
 }
 
 impl Restore<'_> {
-    async fn without_loss(&self) -> StepResult {
-        if self.has_valid_replica() {
-            return Err(StepOutcome::Stale("the repository has a healthy replica".into()));
-        }
-        self.evidence.check_salvage().map_err(|obstacle| self.wait_for(obstacle))?;
-        if self.evidence.present().next().is_none() {
-            return self.with_backup("no replica is left").await;
-        }
-
-        let lack = match self.salvage(None).await? {
-            Salvaged::Complete(response) => return self.record(response).await,
-            Salvaged::Incomplete(lack) => lack,
-        };
-        self.with_backup(&lack).await.map_err(|outcome| match outcome {
-            // A wait does not back off, and every salvage downloads all replicas.
-            StepOutcome::Unavailable(reason) => StepOutcome::failed(format!("{lack}; {reason}")),
-            other => other,
-        })
-    }
-
-    /// `lack` says why the replicas are not enough.
-    async fn with_backup(&self, lack: &str) -> StepResult {
-        let repository = &self.snapshot.repository;
-        let unrecoverable = |advice: &str| {
-            StepOutcome::failed(format!(
-                "unrecoverable here, nothing was changed: {lack}; {advice}"
-            ))
-        };
-        let backup = self.open_backup().await?;
-        let backup = backup.ok_or_else(|| unrecoverable("backups are disabled"))?;
-        let mut points = Points::list(self.ctx, backup).await?;
-        let newest = points.newest().ok_or_else(|| unrecoverable("there is no backup"))?;
-        self.evidence.check_backup(newest.version).map_err(|obstacle| self.wait_for(obstacle))?;
-
-        if let Some((point, refs)) = points.best_for(repository).await? {
-            // Objects are named by their hash, so any chain can supply what the best one lacks.
-            let mut selections = vec![vec![point], points.last_of_each_chain()];
-            selections.dedup();
-            let has_refs = Some(points.checksum(&refs, repository)) == repository.checksum;
-            if !has_refs && self.evidence.present().next().is_none() {
-                selections.clear();
-            }
-            for selection in selections {
-                points.upload(&selection).await?;
-                if let Salvaged::Complete(response) = self.salvage(Some(&refs)).await? {
-                    let message = format!("used backup point {point}: {}", response.message);
-                    return self.record(CopyResponse { message, ..response }).await;
-                }
-            }
-        }
-
-        let why = points.damage.unwrap_or_else(|| {
-            format!("the backup has version {} of {}", newest.version, repository.version)
-        });
-        Err(unrecoverable(&format!("{why}; {}", self.advice())))
-    }
-
     fn has_valid_replica(&self) -> bool {
         self.evidence.present().any(|(id, _)| self.snapshot.is_authoritative(id))
     }
@@ -136,28 +79,6 @@ impl Restore<'_> {
             lost_record::check_store(&ctx.worker.database, backup).await?;
         }
         Ok(backup)
-    }
-
-    fn advice(&self) -> String {
-        let name = &self.snapshot.repository.name;
-        format!("`trued backup restore {name} --in-place --dry-run` shows what a restore loses")
-    }
-
-    fn wait_for(&self, obstacle: RestoreObstacle) -> StepOutcome {
-        let reason = match obstacle {
-            RestoreObstacle::OpenPush => "a push is unresolved".to_owned(),
-            RestoreObstacle::ReplicaAhead => {
-                "a replica is ahead of the database (DATABASE_BEHIND)".to_owned()
-            }
-            RestoreObstacle::BackupAhead => "the backup is ahead of the database".to_owned(),
-            RestoreObstacle::UnconfirmedRecovery => {
-                "no admin has confirmed the fleet's recovery (GOALS_UNCONFIRMED)".to_owned()
-            }
-            RestoreObstacle::UnknownReplica(id) => {
-                evidence::explain_unknown(&self.snapshot.name(id), self.rejections.get(&id))
-            }
-        };
-        StepOutcome::Unavailable(format!("not restoring because {reason}; {}", self.advice()))
     }
 
     /// Has the destination merge the replicas. With `backup_refs`, it adds the uploaded packs.
