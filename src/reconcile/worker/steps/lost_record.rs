@@ -17,14 +17,22 @@ use trued_runtime::recovery_key::{Opened, Purpose};
 /// Time for an agent or the store to supply its record.
 const PROOF_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Whether a step that goes on to read the backup must still call [`check_store`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum StoreCheck {
+    Needless,
+    /// The store gave no answer, which stops only a step that depends on it.
+    Outstanding,
+}
+
 /// Under strict rules, checks the reachable replicas and the backup store. A copy's source may have
 /// missed a change.
 pub(super) async fn check_reachable(
     ctx: &ReplicaContext<'_>,
     snapshot: &RepositorySnapshot,
-) -> Result<(), StepOutcome> {
+) -> Result<StoreCheck, StepOutcome> {
     if !ctx.has_strict_rules() {
-        return Ok(());
+        return Ok(StoreCheck::Needless);
     }
     let db = &ctx.worker.database;
     let id = ctx.repository;
@@ -50,18 +58,15 @@ pub(super) async fn check_reachable(
     }
 
     // A store that fails must not block healing. Only the mark that the check leaves counts.
-    if let Some(store) = ctx.worker.stores.backup.clone().filter(|store| store.problem().is_none())
-    {
-        let keys = ctx.worker.recovery_keys.clone();
-        let backup = RepositoryBackup::new(store, keys, ctx.agents().fleet(), id);
-        let check = tokio::time::timeout(PROOF_TIMEOUT, check_store(db, &backup));
-        if let Ok(Err(refusal)) = check.await
-            && records::lineages(db, &[id]).await?.is_empty()
-        {
-            return Err(refusal);
-        }
+    let store = ctx.worker.stores.backup.clone().filter(|store| store.problem().is_none());
+    let Some(store) = store else { return Ok(StoreCheck::Outstanding) };
+    let keys = ctx.worker.recovery_keys.clone();
+    let backup = RepositoryBackup::new(store, keys, ctx.agents().fleet(), id);
+    match tokio::time::timeout(PROOF_TIMEOUT, check_store(db, &backup)).await {
+        Ok(Ok(())) => Ok(StoreCheck::Needless),
+        Ok(Err(refusal)) if records::lineages(db, &[id]).await?.is_empty() => Err(refusal),
+        Ok(Err(_)) | Err(_) => Ok(StoreCheck::Outstanding),
     }
-    Ok(())
 }
 
 /// Checks the record in the backup store, which may have reached no disk.

@@ -10,10 +10,11 @@ mod points;
 mod requested;
 
 use super::backup::open_if_enabled;
+use super::lost_record::{self, StoreCheck};
 use super::replicate::{abandon_incomplete, publish, require_own_replica};
 use super::resync::transfer_outcome;
 use super::verify::verify;
-use super::{ReplicaContext, StepContext, StepResult, lost_record};
+use super::{ReplicaContext, StepContext, StepResult};
 use crate::outcome::{StepOutcome, require_written};
 use crate::snapshot::RepositorySnapshot;
 use trued_backup::RepositoryBackup;
@@ -37,9 +38,9 @@ pub(super) async fn run(step: StepContext<'_>) -> StepResult {
         return Err(StepOutcome::Unavailable("an operator requested an adoption".into()));
     }
 
-    lost_record::check_reachable(&ctx, &snapshot).await?;
+    let store_check = lost_record::check_reachable(&ctx, &snapshot).await?;
     let (evidence, rejections) = evidence::gather(&ctx, &snapshot).await?;
-    let restore = Restore { ctx: &ctx, snapshot, evidence, rejections };
+    let restore = Restore { ctx: &ctx, snapshot, evidence, rejections, store_check };
     match rewind::pending(db, ctx.repository).await? {
         Some(request) => requested::run(restore, &request).await,
         None => lossless::run(&restore).await,
@@ -62,6 +63,7 @@ struct Restore<'a> {
     snapshot: RepositorySnapshot,
     evidence: RestoreEvidence,
     rejections: evidence::Rejections,
+    store_check: StoreCheck,
 }
 
 impl Restore<'_> {
@@ -74,7 +76,7 @@ impl Restore<'_> {
         let backup =
             open_if_enabled(ctx.worker, ctx.repository, ctx.control, "reading the backup").await?;
         if let Some(backup) = &backup
-            && ctx.has_strict_rules()
+            && self.store_check == StoreCheck::Outstanding
         {
             lost_record::check_store(&ctx.worker.database, backup).await?;
         }
