@@ -1,9 +1,8 @@
 //! Delivers to agents what the database decides for them: trusted keys, quota overrides, the fleet
-//! description, records and readiness.
+//! description and records.
 
 pub mod description;
 pub(crate) mod expected;
 pub(crate) mod keys;
 pub(crate) mod quotas;
-pub(crate) mod readiness;
 pub mod records;

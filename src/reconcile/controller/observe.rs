@@ -29,7 +29,6 @@ use trued_runtime::telemetry::with_causes;
 use crate::distribution::description::DescriptionDistributor;
 use crate::distribution::expected::ExpectedState;
 use crate::distribution::keys::KeyDistributor;
-use crate::distribution::readiness;
 use crate::lease::LeaderLease;
 use crate::metrics::add;
 use crate::{ControllerContext, clock_check};
@@ -46,6 +45,7 @@ mod inventory;
 mod log;
 pub mod new_disk;
 mod quarantine;
+mod readiness;
 mod traffic;
 
 /// Time after which another controller takes over writing from a dead one.

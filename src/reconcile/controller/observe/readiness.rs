@@ -10,7 +10,7 @@ use trued_model::wire::{AgentStatus, ReadinessReport, calls, scope};
 use trued_rpc::AgentClient;
 use trued_runtime::telemetry::with_causes;
 
-use crate::observe::assessment::InventoryState;
+use super::assessment::InventoryState;
 
 /// Returns a task that sends one report. A failure is only logged.
 pub(crate) fn report(
