@@ -27,7 +27,6 @@ use world::World;
 mod change;
 mod drill;
 mod ledger;
-mod reading;
 mod redundancy;
 mod report;
 mod sample;

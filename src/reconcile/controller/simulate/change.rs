@@ -22,8 +22,8 @@ use trued_model::step::Step;
 use trued_planner::Repair;
 use trued_revisions::{Definitions, count_lowered};
 
-use super::reading::{Reader, bytes_read};
 use super::world::World;
+use super::world::reading::{Reader, bytes_read};
 use crate::ControllerSettings;
 
 /// Rows of a changed goal that are kept from the live database.

@@ -29,7 +29,6 @@ use trued_runtime::clock::DatabaseClock;
 use trued_runtime::recovery_key::RecoveryKeys;
 
 use super::ledger::{Action, Effect, Kind, Ledger};
-use super::reading::{self, Reader};
 use super::redundancy::Redundancy;
 use super::sample::Weights;
 use super::{Simulator, steps};
@@ -38,6 +37,9 @@ use crate::dispatch::{self, DispatchState};
 use crate::evaluate::candidate_set::CandidateRefresher;
 use crate::evaluate::one_goal::{self, EvaluationRequest, EvaluationResult};
 use crate::housekeeping::rule_sweep;
+use reading::Reader;
+
+pub(super) mod reading;
 
 /// Rate of a transfer that no bandwidth limit applies to.
 const ASSUMED_RATE: ByteSize = ByteSize::mib(100);

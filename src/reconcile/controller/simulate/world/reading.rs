@@ -13,7 +13,7 @@ use trued_model::id::RepositoryId;
 use trued_model::step::Step;
 use trued_model::{ByteSize, Timestamp};
 
-use super::world::World;
+use super::World;
 
 /// The periods that are tried, in hours. A longer one reads under 4% of the fleet a day. The first
 /// finds a goal that selects by recent use, which a world lets fade, and counts as an hour.
@@ -24,13 +24,13 @@ const MARGIN: Duration = Duration::from_mins(1);
 const MAX_ROWS: u64 = 100_000;
 
 /// A goal with a step that [`bytes_read`] knows.
-pub(super) struct Reader {
-    pub(super) goal: Goal,
-    pub(super) step: Step,
+pub(crate) struct Reader {
+    pub(crate) goal: Goal,
+    pub(crate) step: Step,
 }
 
 /// Returns what one attempt reads, or `None` if the step reads nothing in full.
-pub(super) fn bytes_read(step: Step) -> Option<fn(&Spread) -> ByteSize> {
+pub(crate) fn bytes_read(step: Step) -> Option<fn(&Spread) -> ByteSize> {
     match step {
         Step::Scrub | Step::Repack | Step::VerifyBackup => Some(|repository| repository.bytes),
         Step::ScrubLfs => Some(|repository| repository.lfs_bytes),
