@@ -32,6 +32,7 @@ mod report;
 mod sample;
 mod steps;
 mod strata;
+mod weights;
 mod world;
 
 #[cfg(test)]

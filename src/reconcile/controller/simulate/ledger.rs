@@ -9,7 +9,7 @@ use trued_model::finding::{Finding, desired_replicas};
 use trued_model::fleet::Inodes;
 use trued_model::id::RepositoryId;
 
-use super::sample::scale;
+use super::weights::scale;
 
 /// What an attempt did.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

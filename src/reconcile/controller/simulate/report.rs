@@ -20,7 +20,7 @@ use trued_planner::limits::{FLEET_IN_FLIGHT, LimitKey, limit_name};
 
 use super::change::Change;
 use super::ledger::{Action, Kind};
-use super::sample::scale;
+use super::weights::scale;
 use super::world::Outcome;
 
 type Names = BTreeMap<RepositoryId, String>;

@@ -19,10 +19,8 @@ use trued_model::rng::Rng;
 use trued_model::simulation::Sample;
 
 use super::change::Change;
+use super::weights::{UNIT, Weights, scale};
 use super::{Simulator, strata};
-
-/// The weight of a repository that stands only for itself.
-pub(super) const UNIT: u64 = 1_000;
 
 /// Consecutive subjects that are sampled together under a relational rule, because related
 /// repositories tend to be created together.
@@ -31,16 +29,6 @@ const RELATED_RUN: usize = 8;
 /// Most repositories whose sizes are read: of a scenario's fileservers, and of the whole fleet.
 const AFFECTED_POOL: u64 = 400_000;
 const FLEET_POOL: u64 = 50_000;
-
-/// How many repositories each simulated one stands for, in thousandths.
-#[derive(Debug, Clone, Default)]
-pub(super) struct Weights(BTreeMap<RepositoryId, u64>);
-
-impl Weights {
-    pub(super) fn of(&self, repository: Option<RepositoryId>) -> u64 {
-        repository.and_then(|id| self.0.get(&id)).copied().unwrap_or(UNIT)
-    }
-}
 
 /// Repositories that were chosen with equal chances.
 struct Pool {
@@ -109,13 +97,6 @@ pub(super) async fn examples(db: &Database, count: usize) -> trued_db::Result<Ve
 
 async fn count_repositories(db: &Database) -> trued_db::Result<u64> {
     Ok(circuit_breakers::counter_value(db, "repositories").await?.unsigned_abs())
-}
-
-/// Multiplies an amount by a weight.
-pub(super) fn scale(amount: u64, weight: u64) -> u64 {
-    let scaled =
-        (u128::from(amount) * u128::from(weight) + u128::from(UNIT / 2)) / u128::from(UNIT);
-    u64::try_from(scaled).unwrap_or(u64::MAX)
 }
 
 pub(super) struct Selection {

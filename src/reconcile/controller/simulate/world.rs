@@ -30,7 +30,7 @@ use trued_runtime::recovery_key::RecoveryKeys;
 
 use super::ledger::{Action, Effect, Kind, Ledger};
 use super::redundancy::Redundancy;
-use super::sample::Weights;
+use super::weights::Weights;
 use super::{Simulator, steps};
 use crate::ControllerContext;
 use crate::dispatch::{self, DispatchState};
