@@ -115,12 +115,12 @@ pub(super) struct WorkerTestFleet {
 
 /// How an attempt ended, as its history records it.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Ended {
+pub(super) struct RecordedOutcome {
     pub(super) outcome: String,
     pub(super) message: String,
 }
 
-impl Ended {
+impl RecordedOutcome {
     pub(super) fn new(outcome: &str, message: &str) -> Self {
         Self { outcome: outcome.to_owned(), message: message.to_owned() }
     }
@@ -360,7 +360,7 @@ impl WorkerTestFleet {
     }
 
     /// Runs a worker until no attempt is live. Returns how the last attempt ended.
-    pub(super) async fn run_until_idle(&mut self) -> Ended {
+    pub(super) async fn run_until_idle(&mut self) -> RecordedOutcome {
         let stop = CancellationToken::new();
         let mut working = JoinSet::new();
         working.spawn(self.worker(fast_settings()).run(stop.clone()));

@@ -1,6 +1,6 @@
 //! Worker tests against a real database and in-memory agents.
 
-use super::testing::{Ended, GENERATION, PanickingRecheck, fast_settings, fleet, sum};
+use super::testing::{GENERATION, PanickingRecheck, RecordedOutcome, fast_settings, fleet, sum};
 use super::{ProgramRunner, WorkerSettings};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -40,7 +40,7 @@ on_each_engine! {
         let mut fleet = fleet(scratch, 3, 3).await;
         fleet.set_checksum(3, Some(sum(9)));
         fleet.enqueue(Step::Resync, Some(1), 3).await;
-        let Ended { outcome, message } = fleet.run_until_idle().await;
+        let RecordedOutcome { outcome, message } = fleet.run_until_idle().await;
         assert_eq!(outcome, "succeeded");
         assert_eq!(message, "resync (70 B)");
         let replica = fleet.replica(3).await.unwrap();
@@ -89,7 +89,7 @@ on_each_engine! {
     async fn exec_passes_finding_and_records_last_line(scratch) {
         let mut fleet = fleet(scratch, 2, 2).await;
         fleet.enqueue_exec("cat", secs(60)).await;
-        let Ended { outcome, message } = fleet.run_until_idle().await;
+        let RecordedOutcome { outcome, message } = fleet.run_until_idle().await;
         let input: serde_json::Value = serde_json::from_str(&message).unwrap();
         assert_eq!(outcome, "succeeded");
         assert_eq!(input["subject"], serde_json::json!({ "kind": "key", "key": "backup" }));
@@ -104,7 +104,7 @@ on_each_engine! {
     async fn exec_tempfail_uses_no_retry_but_failure_does(scratch) {
         let mut fleet = fleet(scratch, 2, 2).await;
         fleet.enqueue_exec("echo the pager is busy; exit 75",secs(60)).await;
-        assert_eq!(fleet.run_until_idle().await, Ended::new("cancelled", "the pager is busy"));
+        assert_eq!(fleet.run_until_idle().await, RecordedOutcome::new("cancelled", "the pager is busy"));
         assert_eq!(fleet.query_i64("SELECT CAST(tries AS BIGINT) FROM findings").await, 0);
         assert_eq!(fleet.query_i64(r"
             SELECT count(*)
@@ -114,7 +114,7 @@ on_each_engine! {
         fleet.enqueue_exec("echo no such team; exit 1",secs(60)).await;
         assert_eq!(
             fleet.run_until_idle().await,
-            Ended::new("failed", "exit code 1: no such team")
+            RecordedOutcome::new("failed", "exit code 1: no such team")
         );
         assert_eq!(fleet.query_i64("SELECT CAST(tries AS BIGINT) FROM findings").await, 1);
     }
@@ -194,7 +194,7 @@ on_each_engine! {
         let mut fleet = fleet(scratch, 4, 3).await;
         fleet.disks.lock().unwrap().stale.insert("fs-4".into());
         fleet.enqueue_for(fleet.replica_subject(2), Step::Move, Some(1), 4).await;
-        let Ended { outcome, message } = fleet.run_until_idle().await;
+        let RecordedOutcome { outcome, message } = fleet.run_until_idle().await;
         assert!(
             outcome == "succeeded" && message.contains("push arrived meanwhile"),
             "{outcome}: {message}"
@@ -229,7 +229,7 @@ on_each_engine! {
         fleet.set_checksum(4, Some(sum(1)));
         begin_copy(fleet.db(), fleet.repository.id, fleet.ids[3], None, 0).await.unwrap();
         fleet.enqueue(Step::Replicate, Some(1), 4).await;
-        let Ended { outcome, message } = fleet.run_until_idle().await;
+        let RecordedOutcome { outcome, message } = fleet.run_until_idle().await;
         assert_eq!(outcome, "succeeded");
         assert_eq!(message, "updated the replica left by an earlier attempt: resync (70 B)");
         assert_eq!(fleet.replica(4).await.unwrap().state, ReplicaState::Live);
@@ -239,7 +239,7 @@ on_each_engine! {
         let mut fleet = fleet(scratch, 4, 3).await;
         fleet.set_checksum(4, Some(sum(8)));
         fleet.enqueue(Step::Replicate, Some(1), 4).await;
-        let Ended { outcome, message } = fleet.run_until_idle().await;
+        let RecordedOutcome { outcome, message } = fleet.run_until_idle().await;
         assert!(outcome == "succeeded" && message.contains("updated the replica"), "{message}");
         assert!(fleet.replica(4).await.unwrap().in_sync);
     }
@@ -256,7 +256,7 @@ on_each_engine! {
         let mut fleet = fleet(scratch, 3, 3).await;
         fleet.set_checksum(2, None);
         fleet.enqueue(Step::Verify, None, 2).await;
-        let Ended { outcome, message } = fleet.run_until_idle().await;
+        let RecordedOutcome { outcome, message } = fleet.run_until_idle().await;
         assert_eq!(outcome, "succeeded");
         assert_eq!(message, "corrupt: a pack is cut off");
         let replica = fleet.replica(2).await.unwrap();
@@ -318,7 +318,7 @@ on_each_engine! {
         let mut fleet = fleet(scratch, 3, 3).await;
         fleet.set_checksum(1, Some(sum(6)));
         fleet.enqueue(Step::Resync, Some(1), 3).await;
-        let Ended { outcome, message } = fleet.run_until_idle().await;
+        let RecordedOutcome { outcome, message } = fleet.run_until_idle().await;
         assert!(outcome == "failed" && message.contains("fs-1 no longer has"), "{message}");
         assert_eq!(fleet.calls(), ["fs-1 checksum"]);
         let flagged = "SELECT fileserver_id FROM inventory_drift WHERE found = 'changed'";
@@ -329,7 +329,7 @@ on_each_engine! {
         let mut fleet = fleet(scratch, 4, 3).await;
         fleet.disks.lock().unwrap().rejecting.insert("fs-4".into(), RpcErrorCode::DiskFull);
         fleet.enqueue(Step::Replicate, Some(1), 4).await;
-        let Ended { outcome, message } = fleet.run_until_idle().await;
+        let RecordedOutcome { outcome, message } = fleet.run_until_idle().await;
         assert_eq!(outcome, "failed");
         assert_eq!(message, "refused: disk-full (disk-full)");
         assert!(fleet.replica(4).await.is_none());
@@ -389,7 +389,7 @@ on_each_engine! {
             .await
             .unwrap();
         fleet.enqueue(Step::Resync, Some(1), 3).await;
-        let Ended { outcome, message } = fleet.run_until_idle().await;
+        let RecordedOutcome { outcome, message } = fleet.run_until_idle().await;
         assert_eq!(outcome, "cancelled");
         assert_eq!(message, "fileserver fs-1 is offline");
         let finding =
@@ -491,7 +491,7 @@ on_each_engine! {
         stop.cancel();
         assert_eq!(
             fleet.last_result().await,
-            Ended::new("failed", "the step panicked: a fault")
+            RecordedOutcome::new("failed", "the step panicked: a fault")
         );
     }
 }
@@ -524,5 +524,8 @@ async fn row_lock_of_renewal_only_delays_cancellation() {
     );
     renewal.commit().await.unwrap();
     rounds.await;
-    assert_eq!(fleet.last_result().await, Ended::new("cancelled", "its destination is offline"));
+    assert_eq!(
+        fleet.last_result().await,
+        RecordedOutcome::new("cancelled", "its destination is offline")
+    );
 }

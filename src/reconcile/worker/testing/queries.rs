@@ -1,13 +1,13 @@
 //! Direct SQL queries on the test fleet's database that bypass the code under test.
 
-use super::{Ended, WorkerTestFleet};
+use super::{RecordedOutcome, WorkerTestFleet};
 use trued_db::testing::query;
 
 impl WorkerTestFleet {
-    pub(crate) async fn last_result(&self) -> Ended {
+    pub(crate) async fn last_result(&self) -> RecordedOutcome {
         let sql = "SELECT outcome, message FROM attempt_history ORDER BY id DESC LIMIT 1";
         let (outcome, message) = query(self.db(), sql).fetch_one().await.unwrap();
-        Ended { outcome, message }
+        RecordedOutcome { outcome, message }
     }
 
     /// Runs a statement that returns one integer. Writes must use `RETURNING`.

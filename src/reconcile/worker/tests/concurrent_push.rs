@@ -2,7 +2,7 @@
 
 use crate::WorkerSettings;
 use crate::snapshot::RepositorySnapshot;
-use crate::testing::{Ended, fast_settings, fleet, same_engine_as, sum};
+use crate::testing::{RecordedOutcome, fast_settings, fleet, same_engine_as, sum};
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
@@ -65,7 +65,7 @@ on_each_engine! {
             let mut fleet = fleet(same_engine_as(&scratch).await, 4, 3).await;
             fleet.open_expired_push().await;
             fleet.enqueue_for(fleet.replica_subject(3), step, source, destination).await;
-            let Ended { outcome, message } = fleet.run_until_idle().await;
+            let RecordedOutcome { outcome, message } = fleet.run_until_idle().await;
             assert_eq!(outcome, "cancelled", "{step}: {message}");
             assert_eq!(message, "an in-doubt push must be recovered first", "{step}");
             let counted = r"
@@ -89,7 +89,7 @@ on_each_engine! {
             )
             .await;
         fleet.enqueue(Step::Resync, Some(1), 3).await;
-        let Ended { outcome, message } = fleet.run_until_idle().await;
+        let RecordedOutcome { outcome, message } = fleet.run_until_idle().await;
         assert_eq!(outcome, "succeeded", "{message}");
         assert!(!fleet.replica(2).await.unwrap().in_sync);
     }
@@ -118,7 +118,7 @@ on_each_engine! {
         fleet.thaw();
         fleet.wait_until_idle().await;
         stop.cancel();
-        let Ended { outcome, message } = fleet.last_result().await;
+        let RecordedOutcome { outcome, message } = fleet.last_result().await;
         assert_eq!(outcome, "succeeded", "{message}");
         assert_eq!(fleet.on_disk(3), Some(Some(sum(2))));
         assert_eq!(
@@ -143,7 +143,7 @@ on_each_engine! {
                 fleet.set_checksum(2, Some(sum(2)));
             }
             fleet.enqueue(step, Some(1), destination).await;
-            let Ended { outcome, message } = fleet.run_until_idle().await;
+            let RecordedOutcome { outcome, message } = fleet.run_until_idle().await;
             assert!(
                 outcome == "succeeded" && message.contains("the next evaluation will recheck"),
                 "{message}"
@@ -190,7 +190,7 @@ on_each_engine! {
             RETURNING fileserver_id").await;
         fleet.wait_until_idle().await;
         stop.cancel();
-        let Ended { outcome, message } = fleet.last_result().await;
+        let RecordedOutcome { outcome, message } = fleet.last_result().await;
         assert_eq!(outcome, "stale", "{message}");
         assert_eq!(
             fleet.query_i64("SELECT count(*) FROM inventory_drift").await,
@@ -223,7 +223,7 @@ on_each_engine! {
         fleet.disks.lock().unwrap().pushes_to = None;
         fleet.wait_until_idle().await;
         stop.cancel();
-        let Ended { outcome, message } = fleet.last_result().await;
+        let RecordedOutcome { outcome, message } = fleet.last_result().await;
         assert!(outcome == "succeeded" && !message.contains("will recheck"), "{message}");
     }
 }

@@ -1,7 +1,7 @@
 //! Tests of maintenance steps: corruption stays recorded until a rebuild, and incomplete replicas
 //! are finished or abandoned.
 
-use crate::testing::{Ended, fleet, same_engine_as, sum};
+use crate::testing::{RecordedOutcome, fleet, same_engine_as, sum};
 use trued_db::storage::replicas::{ReplicaMeasurement, begin_copy, record};
 use trued_model::finding::Subject;
 use trued_model::fleet::ReplicaState;
@@ -13,7 +13,7 @@ on_each_engine! {
     async fn clean_scrub_is_recorded(scratch) {
         let mut fleet = fleet(scratch, 3, 3).await;
         fleet.enqueue(Step::Scrub, None, 2).await;
-        let Ended { outcome, message } = fleet.run_until_idle().await;
+        let RecordedOutcome { outcome, message } = fleet.run_until_idle().await;
         assert_eq!(outcome, "succeeded");
         assert_eq!(message, "healthy");
         let recorded =
@@ -55,7 +55,7 @@ on_each_engine! {
         let mut fleet = fleet(scratch, 3, 3).await;
         fleet.set_checksum(2, None);
         fleet.enqueue(Step::Scrub, None, 2).await;
-        let Ended { outcome, message } = fleet.run_until_idle().await;
+        let RecordedOutcome { outcome, message } = fleet.run_until_idle().await;
         assert_eq!(outcome, "succeeded");
         assert_eq!(message, "corrupt: a pack is cut off");
         let replica = fleet.replica(2).await.unwrap();
@@ -102,7 +102,7 @@ on_each_engine! {
             .await;
         fleet.disks.lock().unwrap().corrupt_objects.insert("fs-1".into());
         fleet.enqueue(Step::Resync, Some(1), 3).await;
-        let Ended { outcome, message } = fleet.run_until_idle().await;
+        let RecordedOutcome { outcome, message } = fleet.run_until_idle().await;
         assert!(outcome == "failed" && message.contains("missing blob"), "{message}");
         let source = fleet.replica(1).await.unwrap();
         assert_eq!(source.corruption.as_deref(), Some("missing blob 12ab"));
@@ -134,7 +134,7 @@ on_each_engine! {
         for code in [RpcErrorCode::SourceFailed, RpcErrorCode::SourceCorrupt] {
             fleet.disks.lock().unwrap().rejecting.insert("fs-3".into(), code);
             fleet.enqueue(Step::Resync, Some(1), 3).await;
-            let Ended { outcome, message } = fleet.run_until_idle().await;
+            let RecordedOutcome { outcome, message } = fleet.run_until_idle().await;
             assert!(outcome == "failed" && message.contains("passed verification"), "{message}");
             assert_eq!(fleet.query_i64("SELECT count(*) FROM inventory_drift").await, 0);
             fleet.clear_findings().await;
@@ -170,7 +170,7 @@ on_each_engine! {
             )
             .await;
         fleet.enqueue(Step::Repack, None, 1).await;
-        assert_eq!(fleet.run_until_idle().await, Ended::new("succeeded", "packed"));
+        assert_eq!(fleet.run_until_idle().await, RecordedOutcome::new("succeeded", "packed"));
         assert_eq!(fleet.query_i64("SELECT max(packs) FROM replicas").await, 1);
         assert!(fleet.replica(1).await.unwrap().in_sync, "a repack should not change refs");
     }
@@ -207,7 +207,7 @@ on_each_engine! {
         fleet.enqueue(Step::Resume, None, 4).await;
         assert_eq!(
             fleet.run_until_idle().await,
-            Ended::new("succeeded", "the replica was incomplete and has been abandoned")
+            RecordedOutcome::new("succeeded", "the replica was incomplete and has been abandoned")
         );
         assert!(fleet.replica(4).await.is_none());
     }
@@ -263,7 +263,7 @@ on_each_engine! {
         let mut fleet = fleet(scratch, 3, 3).await;
         let subject = Subject::Repository(fleet.repository.id);
         fleet.enqueue_for(subject, Step::RecoverPush, None, 1).await;
-        let Ended { outcome, message } = fleet.run_until_idle().await;
+        let RecordedOutcome { outcome, message } = fleet.run_until_idle().await;
         assert_eq!(outcome, "stale", "{message}");
         assert!(message.contains("no in-doubt push"), "{message}");
         assert!(fleet.calls().is_empty());

@@ -63,7 +63,7 @@ on_each_engine! {
         subscribe(&fleet, "chat", Severity::Low).await;
         subscribe(&fleet, "pager", Severity::High).await;
         assert_eq!(evaluate(&fleet, Some("notify"), true).await, 1);
-        assert_eq!(fleet.run_until_idle().await, Ended::new("succeeded", "notified chat"));
+        assert_eq!(fleet.run_until_idle().await, RecordedOutcome::new("succeeded", "notified chat"));
         for repair in [Some("notify"), None, Some("notify")] {
             assert_eq!(evaluate(&fleet, repair, true).await, 0);
         }

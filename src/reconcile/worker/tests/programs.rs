@@ -22,7 +22,7 @@ on_each_engine! {
         let mut fleet = fleet(scratch, 2, 2).await;
         fleet.enqueue_exec("echo planned", secs(60)).await;
         swap_program(&mut fleet);
-        let expected = Ended::new("stale", "repair tell runs another program now");
+        let expected = RecordedOutcome::new("stale", "repair tell runs another program now");
         assert_eq!(fleet.run_until_idle().await, expected);
     }
 
@@ -58,7 +58,7 @@ on_each_engine! {
         let stop = fleet.start(worker);
         fleet.wait_until_idle().await;
         stop.cancel();
-        let expected = Ended::new("cancelled", "cannot recheck the finding against its goal");
+        let expected = RecordedOutcome::new("cancelled", "cannot recheck the finding against its goal");
         assert_eq!(fleet.last_result().await, expected);
     }
 }

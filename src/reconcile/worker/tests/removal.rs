@@ -1,6 +1,6 @@
 //! Tests of replica removal and purging: safety checks and recovery from a crash at any point.
 
-use crate::testing::{Ended, WorkerTestFleet, fast_settings, fleet, same_engine_as, sum};
+use crate::testing::{RecordedOutcome, WorkerTestFleet, fast_settings, fleet, same_engine_as, sum};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use trued_db::reconcile::attempts;
@@ -56,7 +56,7 @@ on_each_engine! {
     async fn redundant_replica_is_quarantined_after_checking_others(scratch) {
         let mut fleet = over_replicated(scratch).await;
         fleet.enqueue(Step::Remove, None, 4).await;
-        let Ended { outcome, message } = fleet.run_until_idle().await;
+        let RecordedOutcome { outcome, message } = fleet.run_until_idle().await;
         assert_eq!(outcome, "succeeded");
         assert_eq!(message, "quarantined in quarantine/1-0.git (100 B)");
         assert_quarantined(&fleet, "no fault").await;
@@ -72,7 +72,7 @@ on_each_engine! {
             let mut fleet = over_replicated(same_engine_as(&scratch).await).await;
             fleet.set_checksum(2, corrupt);
             fleet.enqueue(Step::Remove, None, 4).await;
-            let Ended { outcome, message } = fleet.run_until_idle().await;
+            let RecordedOutcome { outcome, message } = fleet.run_until_idle().await;
             assert!(
                 outcome == "stale"
                     && message.contains("2 others are confirmed healthy, 3 are required"),
@@ -104,7 +104,7 @@ on_each_engine! {
         let mut fleet = over_replicated(scratch).await;
         inventory::mark_unverified(fleet.db(), fleet.repository.id, fleet.ids[1]).await.unwrap();
         fleet.enqueue(Step::Remove, None, 4).await;
-        let Ended { outcome, message } = fleet.run_until_idle().await;
+        let RecordedOutcome { outcome, message } = fleet.run_until_idle().await;
         assert!(
             outcome == "stale"
                 && message.contains("2 others are confirmed healthy, 3 are required"),
@@ -117,7 +117,7 @@ on_each_engine! {
         let mut fleet = over_replicated(scratch).await;
         fleet.open_expired_push().await;
         fleet.enqueue(Step::Remove, None, 4).await;
-        let Ended { outcome, message } = fleet.run_until_idle().await;
+        let RecordedOutcome { outcome, message } = fleet.run_until_idle().await;
         assert_eq!(outcome, "cancelled", "{message}");
         assert_eq!(message, "an in-doubt push must be recovered first");
         assert_eq!(fleet.replica(4).await.unwrap().state, ReplicaState::Live);
@@ -210,7 +210,7 @@ on_each_engine! {
         fleet.thaw();
         fleet.set_checksum(2, None);
         fleet.enqueue(Step::Remove, None, 4).await;
-        let Ended { outcome, message } = fleet.run_until_idle().await;
+        let RecordedOutcome { outcome, message } = fleet.run_until_idle().await;
         assert_eq!(outcome, "succeeded");
         assert_eq!(message, "kept: only 2 other replicas are healthy, 3 are required");
         let replica = fleet.replica(4).await.unwrap();
@@ -298,7 +298,7 @@ on_each_engine! {
         repositories::remove(fleet.db(), Permit::for_repair(fleet.repository.id)).await.unwrap();
         for number in 1..=3 {
             fleet.enqueue(Step::Purge, None, number).await;
-            let Ended { outcome, message } = fleet.run_until_idle().await;
+            let RecordedOutcome { outcome, message } = fleet.run_until_idle().await;
             assert_eq!(outcome, "succeeded");
             assert_eq!(message, "deleted, 100 B freed");
             assert_eq!(fleet.on_disk(number), None);
@@ -388,7 +388,7 @@ on_each_engine! {
         fleet.set_checksum(3, Some(sum(9)));
         fleet.enqueue(Step::Resync, Some(1), 3).await;
         repositories::remove(fleet.db(), Permit::for_repair(fleet.repository.id)).await.unwrap();
-        let Ended { outcome, message } = fleet.run_until_idle().await;
+        let RecordedOutcome { outcome, message } = fleet.run_until_idle().await;
         assert_eq!(outcome, "stale");
         assert_eq!(message, "the repository no longer exists");
         assert_eq!(fleet.calls(), Vec::<String>::new());
@@ -434,7 +434,7 @@ on_each_engine! {
         fleet.flag(4, "untracked", 1).await;
         fleet.set_checksum(2, None);
         fleet.enqueue(Step::Purge, None, 4).await;
-        let Ended { outcome, message } = fleet.run_until_idle().await;
+        let RecordedOutcome { outcome, message } = fleet.run_until_idle().await;
         assert!(outcome == "stale" && message.contains("it may still be needed"), "{message}");
         assert_eq!(fleet.on_disk(4), Some(Some(sum(7))));
         fleet.set_checksum(2, Some(sum(1)));
@@ -458,7 +458,7 @@ on_each_engine! {
         fleet.flag(4, "untracked", 1).await;
         fleet.name(4, "made/since");
         fleet.enqueue(Step::Purge, None, 4).await;
-        let Ended { outcome, message } = fleet.run_until_idle().await;
+        let RecordedOutcome { outcome, message } = fleet.run_until_idle().await;
         assert_eq!(outcome, "failed", "a failure makes attempts back off");
         assert_eq!(
             message,
@@ -466,7 +466,7 @@ on_each_engine! {
         );
         fleet.clear_findings().await;
         fleet.enqueue(Step::Replicate, Some(1), 4).await;
-        let Ended { outcome, message } = fleet.run_until_idle().await;
+        let RecordedOutcome { outcome, message } = fleet.run_until_idle().await;
         assert!(
             outcome == "failed"
                 && message.contains("belongs to made/since: nothing was overwritten"),
@@ -513,13 +513,13 @@ on_each_engine! {
         // is the last one.
         (1..=3).for_each(|number| fleet.set_checksum(number, None));
         fleet.enqueue_plan("purged-0", subject.clone(), plan.clone()).await;
-        let Ended { outcome, message } = fleet.run_until_idle().await;
+        let RecordedOutcome { outcome, message } = fleet.run_until_idle().await;
         assert!(outcome == "stale" && message.contains("no healthy replica"), "{message}");
         assert_eq!(fleet.disks.lock().unwrap().quarantined.len(), 1);
         (1..=3).for_each(|number| fleet.set_checksum(number, Some(sum(1))));
         fleet.query_i64("UPDATE replicas SET in_sync = FALSE RETURNING repository_id").await;
         fleet.enqueue_plan("purged-1", subject.clone(), plan.clone()).await;
-        let Ended { outcome, message } = fleet.run_until_idle().await;
+        let RecordedOutcome { outcome, message } = fleet.run_until_idle().await;
         assert!(outcome == "stale" && message.contains("no healthy replica"), "{message}");
         fleet.query_i64("UPDATE replicas SET in_sync = TRUE RETURNING repository_id").await;
         fleet.query_i64(SCRUB_ALL).await;
@@ -543,7 +543,7 @@ on_each_engine! {
             Plan { path: Some("quarantine/1-0.git".into()), ..fleet.plan(Step::Purge, None, 4) };
         for goal in ["first", "again"] {
             fleet.enqueue_plan(goal, fleet.replica_subject(4), plan.clone()).await;
-            let Ended { message, .. } = fleet.run_until_idle().await;
+            let RecordedOutcome { message, .. } = fleet.run_until_idle().await;
             assert!(message.contains("passes the scrub"), "{message}");
             assert_eq!(counts(&fleet).await, (3, 1));
             assert_eq!(fleet.query_i64("SELECT count(*) FROM replicas WHERE scrubbed_at = 0").await, 1);

@@ -1,6 +1,6 @@
 //! Tests of moving the replicas of a removed repository.
 
-use crate::testing::{Ended, WorkerTestFleet, fast_settings, fleet, sum};
+use crate::testing::{RecordedOutcome, WorkerTestFleet, fast_settings, fleet, sum};
 use trued_db::scratch::ScratchDatabase;
 use trued_db::storage::repositories;
 use trued_model::fleet::ReplicaState;
@@ -16,7 +16,7 @@ async fn removed_fleet(scratch: ScratchDatabase) -> WorkerTestFleet {
 }
 
 /// Runs one attempt on the first fileserver's replica, and returns its outcome and message.
-async fn run(fleet: &mut WorkerTestFleet, source: Option<usize>, to: usize) -> Ended {
+async fn run(fleet: &mut WorkerTestFleet, source: Option<usize>, to: usize) -> RecordedOutcome {
     fleet.enqueue_for(fleet.replica_subject(1), Step::MoveRemoved, source, to).await;
     let result = fleet.run_until_idle().await;
     fleet.clear_findings().await;

@@ -69,7 +69,7 @@ on_each_engine! {
 
     async fn outdated_plan_changes_nothing(scratch) {
         let mut fleet = fleet(scratch, 5, 3).await;
-        let stale = |message: &str| Ended::new("stale", message);
+        let stale = |message: &str| RecordedOutcome::new("stale", message);
         enqueue_change(&fleet, 3, 5).await;
         set_desired(&fleet, 4).await;
         let expected = stale("the goal no longer returns replication factor 5");

@@ -1,6 +1,6 @@
 //! Tests that a leaving replica is retained without a transfer when it is needed again.
 
-use crate::testing::{Ended, WorkerTestFleet, fleet, same_engine_as};
+use crate::testing::{RecordedOutcome, WorkerTestFleet, fleet, same_engine_as};
 use trued_db::scratch::ScratchDatabase;
 use trued_db::storage::repositories;
 use trued_db::topology::fileservers;
@@ -56,7 +56,7 @@ on_each_engine! {
         assert_eq!(plan.destination_id, Some(fleet.ids[1]));
         assert_eq!(plan.bytes.as_u64(), 0);
         fleet.enqueue_plan("one-more", Subject::Repository(fleet.repository.id), plan).await;
-        let Ended { outcome, message } = fleet.run_until_idle().await;
+        let RecordedOutcome { outcome, message } = fleet.run_until_idle().await;
         assert_eq!(outcome, "succeeded");
         assert_eq!(message, "kept the leaving replica on fs-2 because it is needed again");
         assert_eq!(fleet.replica(2).await.unwrap().state, ReplicaState::Live);
@@ -92,7 +92,7 @@ on_each_engine! {
             let plan = plan_replicate(&fleet).await;
             fleet.enqueue_plan("one-more", Subject::Repository(fleet.repository.id), plan).await;
             fleet.query_i64(change).await;
-            let Ended { outcome, message } = fleet.run_until_idle().await;
+            let RecordedOutcome { outcome, message } = fleet.run_until_idle().await;
             assert_eq!(outcome, "stale", "{change}");
             assert_eq!(message, "the replica on fs-2 can no longer be kept", "{change}");
             assert_eq!(fleet.replica(2).await.unwrap().state, state, "{change}");

@@ -8,10 +8,10 @@ use trued_model::step::Step;
 use trued_revisions::{ActiveDefinitions, Definitions};
 use trued_testkit::on_each_engine;
 
-use crate::testing::{Ended, WorkerTestFleet, fast_settings, fleet};
+use crate::testing::{RecordedOutcome, WorkerTestFleet, fast_settings, fleet};
 
 /// Runs an attempt that was queued for a goal with this window.
-async fn replicate_in(fleet: &mut WorkerTestFleet, window: &str) -> Ended {
+async fn replicate_in(fleet: &mut WorkerTestFleet, window: &str) -> RecordedOutcome {
     let text = format!(
         "-- summary: A goal.\n-- repair: re-replicate\n\
          -- window: {window}\n--\nSELECT id AS repository_id FROM repositories\n"
