@@ -8,6 +8,7 @@ use gix_object::Kind;
 use gix_pack::data::entry::Header;
 use gix_zlib::{Decompress, FlushDecompress, Status};
 
+use crate::budget::Budget;
 use crate::index::{Index, big_endian};
 use crate::{Declined, HashKind, require};
 
@@ -20,25 +21,6 @@ pub(crate) const MAX_DELTA_DEPTH: usize = 128;
 const MIN_DELTA_LEN: usize = 4;
 /// Bytes of a size in a delta. More could only be padding or exceed every budget.
 const MAX_SIZE_LEN: usize = 5;
-
-/// Bytes that may still be decoded. This limits both time and memory.
-pub(crate) struct Budget(u64);
-
-impl Budget {
-    /// The budget of one push, merge or listing.
-    pub(crate) const DEFAULT_BYTES: u64 = 32 << 20;
-
-    pub(crate) fn charge(&mut self, bytes: u64) -> Result<(), Declined> {
-        self.0 = self.0.checked_sub(bytes).ok_or(Declined::Limit("inflated bytes"))?;
-        Ok(())
-    }
-
-    /// Charges for a buffer, and returns its length.
-    pub(crate) fn allocate(&mut self, bytes: u64) -> Result<usize, Declined> {
-        self.charge(bytes)?;
-        usize::try_from(bytes).map_err(Declined::unreadable)
-    }
-}
 
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct Object {
@@ -164,7 +146,7 @@ pub(crate) struct Decoder {
 
 impl Decoder {
     pub(crate) fn new(budget: u64) -> Self {
-        Self { budget: Budget(budget), inflater: Decompress::new(), decoded: HashMap::new() }
+        Self { budget: Budget::new(budget), inflater: Decompress::new(), decoded: HashMap::new() }
     }
 
     /// Decodes an object without checking its hash.

@@ -10,7 +10,7 @@ use std::path::Path;
 
 use gix_hash::{ObjectId, oid};
 
-use crate::decode::Budget;
+use crate::budget::Budget;
 use crate::{Declined, HashKind, require};
 
 pub(crate) const SIGNATURE: &[u8] = b"\xfftOc\0\0\0\x02";

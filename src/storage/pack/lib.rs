@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 mod accept;
 mod ancestry;
+mod budget;
 mod builder;
 pub mod connectivity;
 mod decode;

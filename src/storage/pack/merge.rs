@@ -10,7 +10,8 @@ use std::path::Path;
 use gix_hash::ObjectId;
 use gix_pack::data::entry::Header;
 
-use crate::decode::{Budget, Decoder, Entry, MAX_DELTA_DEPTH, Pack, PackData, has_valid_checksum};
+use crate::budget::Budget;
+use crate::decode::{Decoder, Entry, MAX_DELTA_DEPTH, Pack, PackData, has_valid_checksum};
 use crate::encode::PackWriter;
 use crate::index::Index;
 use crate::store::read_start;

@@ -11,7 +11,8 @@ use std::rc::Rc;
 use gix_hash::ObjectId;
 use gix_object::Kind;
 
-use crate::decode::{Budget, Decoder, Object, Pack, PackData};
+use crate::budget::Budget;
+use crate::decode::{Decoder, Object, Pack, PackData};
 use crate::index::{Index, SMALL_FILE_BYTES};
 use crate::object::{Tag, parse_id, split_once};
 use crate::{Declined, HashKind, NewPack, require};
