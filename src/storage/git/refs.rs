@@ -4,12 +4,14 @@
 //! skips broken refs with a warning, but both must be detected here. A broken ref is reported as
 //! corruption.
 
+mod file_stamp;
 mod packed;
 mod view;
 
+pub use file_stamp::FileStamp;
 pub use packed::is_any_packed;
+pub use view::RefView;
 pub use view::listing::{ListedRef, Peeled, RefLister};
-pub use view::{FileStamp, RefView};
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::fs;

@@ -8,10 +8,9 @@ pub(super) mod listing;
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
-use std::fs::{self, Metadata};
+use std::fs;
 use std::io::ErrorKind;
 use std::os::unix::ffi::OsStrExt as _;
-use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -23,32 +22,12 @@ use trued_model::refname;
 use trued_model::wire::RpcError;
 use trued_model::wire::push::{RefCommand, RefName, RefSelection};
 
-use super::{PackedRefs, RefEntry, RefMap, RefSnapshot, read_head, read_loose, read_target};
+use super::{
+    FileStamp, PackedRefs, RefEntry, RefMap, RefSnapshot, read_head, read_loose, read_target,
+};
 
 /// Consecutive hidden refs to read before searching for the end of their directory.
 const MAX_HIDDEN_RUN: usize = 256;
-
-/// Detects changes to a file by its inode, size and change time. It misses a change that keeps the
-/// inode number and size and falls within the same tick of the filesystem's clock as the previous
-/// one.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct FileStamp {
-    inode: u64,
-    size: u64,
-    changed_secs: i64,
-    changed_nanos: i64,
-}
-
-impl From<&Metadata> for FileStamp {
-    fn from(metadata: &Metadata) -> Self {
-        Self {
-            inode: metadata.ino(),
-            size: metadata.len(),
-            changed_secs: metadata.ctime(),
-            changed_nanos: metadata.ctime_nsec(),
-        }
-    }
-}
 
 /// The refs of a repository at one time. All methods that return a `Result` block, and fail like
 /// [`RefSnapshot::read`].
