@@ -7,6 +7,7 @@
 //! overall limit. Disconnecting cancels the operation on the agent.
 
 pub mod batch;
+mod connection;
 mod error_class;
 mod import;
 mod operation;
@@ -101,7 +102,7 @@ impl AgentClient {
         let key =
             credentials.signing_key().context("invalid secret key in the credentials file")?;
         Ok(Self {
-            clients: request::clients(Identity::from_seed(&key.to_bytes())?),
+            clients: connection::clients(Identity::from_seed(&key.to_bytes())?),
             read_pool: Arc::default(),
             read_grants: Arc::default(),
             batches: Arc::default(),

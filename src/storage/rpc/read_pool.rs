@@ -25,7 +25,7 @@ use tower::util::BoxCloneSyncService;
 use trued_model::key::PublicKey;
 use trued_runtime::mtls::Identity;
 
-use crate::request::{CONNECT_TIMEOUT, POOL_IDLE_TIMEOUT, TCP_KEEPALIVE};
+use crate::connection::{CONNECT_TIMEOUT, POOL_IDLE_TIMEOUT, TCP_KEEPALIVE};
 
 /// Maximum number of idle connections to one agent. Each keeps its buffer.
 const MAX_IDLE_CONNECTIONS: usize = 32;
