@@ -1,6 +1,6 @@
 //! Creates a replica from a pack and a ref list.
 
-use super::request::parse_json;
+use super::response::parse_json;
 use super::{AgentClient, CallError};
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _};

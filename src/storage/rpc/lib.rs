@@ -16,6 +16,7 @@ mod read;
 mod read_grants;
 mod read_pool;
 mod request;
+mod response;
 mod retry;
 
 pub use error_class::ErrorClass;
@@ -26,7 +27,8 @@ pub use read::{Frames, GitReadOptions, UnreadRefs};
 use anyhow::Context as _;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use request::{AgentRequest, parse_json};
+use request::AgentRequest;
+use response::parse_json;
 use serde::de::DeserializeOwned;
 use std::sync::Arc;
 use std::time::Duration;

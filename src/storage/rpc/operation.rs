@@ -10,7 +10,7 @@ use tokio_util::sync::CancellationToken;
 use trued_model::grant::Endpoint;
 use trued_model::wire::{OperationProgress, StreamMessage};
 
-use super::request::{invalid_response, unreachable_error};
+use super::response::{invalid_response, unreachable_error};
 use super::{CallControl, CallError};
 
 /// Maximum line length in bytes.

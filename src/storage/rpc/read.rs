@@ -23,8 +23,9 @@ use trued_model::wire::read::{
 use trued_model::wire::route::{Empty, Invocation, Raw};
 use trued_runtime::body::ByteStream;
 
-use super::request::{
-    MAX_REF_LIST_BYTES, invalid_response, parse_json, read_body, unreachable_error, with_timeout,
+use super::request::with_timeout;
+use super::response::{
+    MAX_REF_LIST_BYTES, invalid_response, parse_json, read_body, unreachable_error,
 };
 use super::{AgentClient, CallError};
 

@@ -26,7 +26,7 @@ use trued_model::wire::batch::{Frame, MAX_MEMBER_BYTES, MAX_MEMBERS, Member, Par
 use trued_model::wire::calls;
 use trued_runtime::batcher::Batcher;
 
-use crate::request::MAX_RESPONSE_BYTES;
+use crate::response::MAX_RESPONSE_BYTES;
 
 /// Requests to one agent that may be open before the next one waits.
 const UNDELAYED_REQUESTS: usize = 4;
