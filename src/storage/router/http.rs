@@ -4,7 +4,7 @@
 //! the body, so git reports that the remote end hung up.
 
 mod api;
-pub mod cors;
+mod cors;
 mod lfs;
 mod local_only;
 pub mod responses;

@@ -18,6 +18,7 @@ pub mod service;
 mod settings;
 pub mod ssh;
 pub mod target;
+pub mod web_origin;
 
 pub use settings::{LfsSettings, RouteCacheSettings, RouterSettings, SshSettings};
 

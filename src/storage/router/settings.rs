@@ -17,7 +17,7 @@ use trued_runtime::listener::TrustedProxies;
 use trued_runtime::memory::{self, MemoryBudget};
 
 use crate::authorize::Access;
-use crate::http::cors::WebOrigin;
+use crate::web_origin::WebOrigin;
 
 /// A smaller budget would refuse ordinary requests.
 const MIN_CLIENT_MEMORY: ByteSize = ByteSize::mib(64);

@@ -1,9 +1,9 @@
 //! Protects a loopback router that allows anonymous access from web pages. Such a router relies on
 //! being unreachable from other machines, but a local browser can reach it.
 
-use super::cors::{self, WebOrigin};
-use super::responses;
+use super::{cors, responses};
 use crate::RouterSettings;
+use crate::web_origin::WebOrigin;
 use axum::Router;
 use axum::extract::{Request, State};
 use axum::http::{Method, Uri};
