@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use trued_model::hidden_refs::HiddenRefs;
+use trued_model::permissions::Access;
 use trued_model::settings::format::{
     address, base_url, boolean, count, duration, hidden_refs, http_url, list, optional, parsed,
     path, positive_duration, size, size_at_least, ssh_url, text,
@@ -16,7 +17,6 @@ use trued_object_store::StoreUrl;
 use trued_runtime::listener::TrustedProxies;
 use trued_runtime::memory::{self, MemoryBudget};
 
-use crate::authorize::Access;
 use crate::web_origin::WebOrigin;
 
 /// A smaller budget would refuse ordinary requests.
