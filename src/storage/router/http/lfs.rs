@@ -18,6 +18,7 @@ use trued_object_store::lfs::LfsObject;
 use trued_runtime::body::{BodyDeadline, ByteStream, into_stream};
 use trued_runtime::memory::{Account, Reservation};
 
+use super::responses::LFS_JSON_TYPE;
 use super::{
     AuthHeaderError, HttpFrontend, MALFORMED_CREDENTIALS, base_url, header_text, parse_credentials,
     responses,
@@ -26,7 +27,6 @@ use crate::authorize::{Access, ClientCredentials};
 use crate::lfs::{DISABLED_MESSAGE, TOKEN_HEADER, TOKEN_PREFIX};
 use crate::service::{GitCall, GitError, GitRequest, LfsCall, LfsRequest, log_denial};
 
-pub(super) const JSON_TYPE: &str = "application/vnd.git-lfs+json";
 const LOCKS_MESSAGE: &str = "Git LFS file locking is not supported by this server";
 /// Maximum number of objects in a batch. git-lfs sends 100 by default.
 const MAX_BATCH_OBJECTS: usize = 1_000;
@@ -155,7 +155,7 @@ async fn serve(
     let body = frontend.service.clone().oneshot(request).await?.body;
     Ok(match download {
         Some(range) => download_response(body, range),
-        None => responses::streamed(JSON_TYPE, body),
+        None => responses::streamed(LFS_JSON_TYPE, body),
     })
 }
 
@@ -260,7 +260,7 @@ impl LfsError {
     fn response(self) -> Response {
         let Self { status, message } = self;
         let body = serde_json::json!({ "message": message }).to_string();
-        let mut response = (status, [(header::CONTENT_TYPE, JSON_TYPE)], body).into_response();
+        let mut response = (status, [(header::CONTENT_TYPE, LFS_JSON_TYPE)], body).into_response();
         if status == StatusCode::UNAUTHORIZED {
             let challenge = HeaderValue::from_static("Basic realm=\"git\"");
             response.headers_mut().insert("lfs-authenticate", challenge);

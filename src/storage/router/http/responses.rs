@@ -15,6 +15,8 @@ use trued_runtime::body::ByteStream;
 pub const PUSH_ADVERTISEMENT_TYPE: &str = "application/x-git-receive-pack-advertisement";
 /// Content type of the report that ends a push.
 pub const PUSH_RESULT_TYPE: &str = "application/x-git-receive-pack-result";
+/// Content type of the Git LFS API.
+pub(super) const LFS_JSON_TYPE: &str = "application/vnd.git-lfs+json";
 
 /// The `Retry-After` header of every 503.
 pub(super) const RETRY_SECONDS: HeaderValue = HeaderValue::from_static("5");
@@ -29,7 +31,7 @@ pub(super) fn content_type(call: &GitCall) -> &'static str {
         GitCall::Read { service, .. } => service.result_type(),
         GitCall::AdvertisePush => PUSH_ADVERTISEMENT_TYPE,
         GitCall::Push(_) => PUSH_RESULT_TYPE,
-        GitCall::Lfs(_) => super::lfs::JSON_TYPE,
+        GitCall::Lfs(_) => LFS_JSON_TYPE,
         GitCall::Content(_) => "application/json",
     }
 }
