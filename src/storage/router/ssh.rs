@@ -7,6 +7,7 @@ mod command;
 mod connection;
 mod handler;
 mod host_keys;
+mod lifetime;
 #[cfg(test)]
 mod tests;
 
@@ -133,7 +134,7 @@ pub(crate) async fn serve(ssh: SshListener, frontend: SshFrontend, tasks: Shutdo
         tasks: tasks.clone(),
     });
     listener::serve_connections(listener, connections, tasks, move |stream, peer, slot| {
-        connection::serve(Arc::clone(&server), stream, peer, slot)
+        lifetime::serve(Arc::clone(&server), stream, peer, slot)
     })
     .await;
 }
