@@ -7,11 +7,11 @@ use utoipa::ToSchema;
 
 use super::context::Context;
 use super::inputs;
-use super::links::split_name;
+use super::links::{full_name, split_name};
 use super::reply::{self, Reply};
 use super::repositories::{RepositoryDetailsJson, RepositoryJson};
 use super::request::{DEFAULT_PAGE_SIZE, counting_range};
-use super::routes::{Action, REPOSITORY_PATH, Route, full_name};
+use super::routes::{Action, REPOSITORY_PATH, Route};
 use crate::authorize::Access;
 use crate::service::{ContentError, ForkedRefs, NewFork};
 

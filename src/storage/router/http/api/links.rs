@@ -13,7 +13,7 @@ use super::BASE_PATH;
 use crate::target::NAME_ESCAPES;
 
 /// Stands for the owner of a name with one segment. No repository name contains it.
-pub(super) const NO_OWNER: &str = "@";
+const NO_OWNER: &str = "@";
 const SEGMENT_ESCAPES: &AsciiSet = &NAME_ESCAPES.add(b'/').remove(b'@');
 
 /// Escapes everything that is special in a URL, except slashes.
@@ -28,6 +28,11 @@ fn escape_segment(segment: &str) -> PercentEncode<'_> {
 /// Splits a repository's name into the owner and the rest.
 pub(super) fn split_name(name: &str) -> (&str, &str) {
     name.split_once('/').unwrap_or((NO_OWNER, name))
+}
+
+/// The inverse of [`split_name`].
+pub(super) fn full_name(owner: &str, name: &str) -> String {
+    if owner == NO_OWNER { name.to_owned() } else { format!("{owner}/{name}") }
 }
 
 /// A URL. A response may have 100,000 of them, so they share the parts whose length the client

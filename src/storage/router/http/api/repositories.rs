@@ -12,11 +12,11 @@ use utoipa::ToSchema;
 
 use super::context::Context;
 use super::inputs::{self, Tolerated};
-use super::links::{Link, escape, split_name};
+use super::links::{Link, escape, full_name, split_name};
 use super::placeholders::{RepositoryPlaceholders, UNKNOWN_BRANCH};
 use super::reply::{self, Reply};
 use super::request::{ApiRequest, DEFAULT_PAGE_SIZE, counting_range};
-use super::routes::{Action, Payload, REPOSITORY_PATH, Route, full_name};
+use super::routes::{Action, Payload, REPOSITORY_PATH, Route};
 use super::users::OwnerJson;
 use super::{Caller, call, dates};
 use crate::authorize::Access;

@@ -9,7 +9,7 @@ use utoipa::ToSchema;
 
 use super::context::Context;
 use super::inputs::Tolerated;
-use super::links::NO_OWNER;
+use super::links::full_name;
 use super::openapi::{self, Describe};
 use super::reply::Reply;
 use super::{archives, commits, contents, edits, forks, objects, refs, repositories, tags, users};
@@ -211,8 +211,4 @@ pub(super) fn find(method: &Method, path: &str) -> Result<Match, NoRoute> {
         return Ok(Match { route, name, argument });
     }
     Err(if allowed.is_empty() { NoRoute::Path } else { NoRoute::Method(allowed) })
-}
-
-pub(super) fn full_name(owner: &str, name: &str) -> String {
-    if owner == NO_OWNER { name.to_owned() } else { format!("{owner}/{name}") }
 }
