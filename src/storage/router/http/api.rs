@@ -21,6 +21,7 @@ mod reply;
 mod repositories;
 mod request;
 mod routes;
+mod schemas;
 mod tags;
 #[cfg(test)]
 mod tests;

@@ -1,24 +1,18 @@
 //! Generates `/api/v3/openapi.json` from the table of routes.
 
-use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
 use axum::http::{Method, StatusCode};
 use bytes::Bytes;
 use serde_json::{Value, json};
-use utoipa::ToSchema;
 
 use super::BASE_PATH;
 use super::errors::ErrorBody;
 use super::reply::{self, JSON_TYPE, Reply};
 use super::routes::{Action, Payload, ROUTES, Route};
+use super::schemas::{Schemas, one};
 
 static DOCUMENT: LazyLock<Bytes> = LazyLock::new(|| document().to_string().into());
-
-/// The named schemas of the document.
-type Schemas = BTreeMap<String, Value>;
-/// Returns a schema, and registers those that it refers to.
-pub(super) type Describe = fn(&mut Schemas) -> Value;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
@@ -30,22 +24,6 @@ pub(super) fn routes() -> Vec<Route> {
 
 pub(super) fn show() -> Reply {
     reply::buffered(StatusCode::OK, JSON_TYPE, Bytes::clone(&DOCUMENT))
-}
-
-pub(super) fn one<T: ToSchema>(schemas: &mut Schemas) -> Value {
-    let mut used = vec![(T::name().into_owned(), T::schema())];
-    T::schemas(&mut used);
-    schemas.extend(used.into_iter().map(|(name, schema)| (name, json!(schema))));
-    json!({ "$ref": format!("#/components/schemas/{}", T::name()) })
-}
-
-pub(super) fn many<T: ToSchema>(schemas: &mut Schemas) -> Value {
-    json!({ "type": "array", "items": one::<T>(schemas) })
-}
-
-pub(super) fn field_names<T: ToSchema>() -> Vec<String> {
-    let schema = json!(T::schema());
-    schema["properties"].as_object().into_iter().flat_map(serde_json::Map::keys).cloned().collect()
 }
 
 pub(super) fn document() -> Value {

@@ -10,9 +10,11 @@ use utoipa::ToSchema;
 use super::context::Context;
 use super::inputs::Tolerated;
 use super::links::full_name;
-use super::openapi::{self, Describe};
 use super::reply::Reply;
-use super::{archives, commits, contents, edits, forks, objects, refs, repositories, tags, users};
+use super::schemas::{self, Describe};
+use super::{
+    archives, commits, contents, edits, forks, objects, openapi, refs, repositories, tags, users,
+};
 use crate::authorize::Access;
 use crate::service::ContentError;
 
@@ -120,7 +122,7 @@ impl Route {
     }
 
     pub(super) fn accepts<T: ToSchema>(self) -> Self {
-        Self { body: Some(openapi::one::<T>), fields: openapi::field_names::<T>(), ..self }
+        Self { body: Some(schemas::one::<T>), fields: schemas::field_names::<T>(), ..self }
     }
 
     pub(super) fn tolerates(mut self, fields: &[(&'static str, Tolerated)]) -> Self {
@@ -134,11 +136,11 @@ impl Route {
     }
 
     pub(super) fn returns<T: ToSchema>(self, status: u16) -> Self {
-        self.responds(status, Payload::Json(openapi::one::<T>))
+        self.responds(status, Payload::Json(schemas::one::<T>))
     }
 
     pub(super) fn lists<T: ToSchema>(self) -> Self {
-        self.responds(200, Payload::Json(openapi::many::<T>))
+        self.responds(200, Payload::Json(schemas::many::<T>))
     }
 
     fn matches<'a>(&self, path: &'a str) -> Option<Captures<'a>> {
