@@ -20,6 +20,7 @@ mod refs;
 mod reply;
 mod repositories;
 mod request;
+mod route_table;
 mod routes;
 mod schemas;
 mod tags;
@@ -49,7 +50,8 @@ use crate::service::{
 use context::Context;
 use reply::Reply;
 use request::ApiRequest;
-use routes::{Action, Match, NoRoute};
+use route_table::{Match, NoRoute};
+use routes::Action;
 
 const BASE_PATH: &str = "/api/v3";
 
@@ -95,7 +97,7 @@ async fn serve(
     }
     let (parts, body) = request.into_parts();
     let path = parts.uri.path().strip_prefix(BASE_PATH).unwrap_or_default();
-    let Match { route, name, argument } = match routes::find(&method, path) {
+    let Match { route, name, argument } = match route_table::find(&method, path) {
         Ok(found) => found,
         Err(NoRoute::Path) => return Err(GitError::NotFound.into()),
         Err(NoRoute::Method(allowed)) => return Ok(errors::method_not_allowed(&allowed)),
@@ -146,7 +148,7 @@ async fn serve(
         Action::ShowOwner => users::show_owner(&name, &request, &caller.connection),
         Action::ShowUser => users::show_user(frontend, caller, &request).await,
         Action::ShowRoot => users::show_root(&request, &caller.connection),
-        Action::ShowDocument => Ok(openapi::show()),
+        Action::ShowDocument => Ok(openapi::show(&route_table::DOCUMENT)),
     }
 }
 

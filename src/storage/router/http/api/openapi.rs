@@ -1,7 +1,5 @@
 //! Generates `/api/v3/openapi.json` from the table of routes.
 
-use std::sync::LazyLock;
-
 use axum::http::{Method, StatusCode};
 use bytes::Bytes;
 use serde_json::{Value, json};
@@ -9,10 +7,8 @@ use serde_json::{Value, json};
 use super::BASE_PATH;
 use super::errors::ErrorBody;
 use super::reply::{self, JSON_TYPE, Reply};
-use super::routes::{Action, Payload, ROUTES, Route};
+use super::routes::{Action, Payload, Route};
 use super::schemas::{Schemas, one};
-
-static DOCUMENT: LazyLock<Bytes> = LazyLock::new(|| document().to_string().into());
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
@@ -22,14 +18,14 @@ pub(super) fn routes() -> Vec<Route> {
     ]
 }
 
-pub(super) fn show() -> Reply {
-    reply::buffered(StatusCode::OK, JSON_TYPE, Bytes::clone(&DOCUMENT))
+pub(super) fn show(document: &Bytes) -> Reply {
+    reply::buffered(StatusCode::OK, JSON_TYPE, document.clone())
 }
 
-pub(super) fn document() -> Value {
+pub(super) fn document(routes: &[Route]) -> Value {
     let mut schemas = Schemas::new();
     let mut paths = json!({});
-    for route in ROUTES.iter() {
+    for route in routes {
         let method = route.method.as_str().to_lowercase();
         paths[format!("{BASE_PATH}{}", route.path)][method] = operation(route, &mut schemas);
     }

@@ -24,7 +24,8 @@ use super::placeholders::BranchPlaceholders;
 use super::reply::{self, Reply};
 use super::repositories::{RepositoryJson, parse_creation};
 use super::request::{ApiRequest, Media, Rest};
-use super::routes::{NoRoute, ROUTES, Route, find};
+use super::route_table::{NoRoute, ROUTES, find};
+use super::routes::Route;
 use super::{archives, commits, dates, errors, forks, objects, openapi, serves};
 use crate::authorize::ClientCredentials;
 use crate::service::{
@@ -217,7 +218,7 @@ fn placeholders_match_their_schema() {
         "protection_url": format!("{url}/unsupported"),
     });
     assert_eq!(json!(BranchPlaceholders(branch)), expected);
-    let document = openapi::document();
+    let document = openapi::document(&ROUTES);
     let schema = &document["components"]["schemas"]["BranchPlaceholders"];
     assert_eq!(schema["required"], json!(["protection", "_links", "protection_url"]));
     assert_eq!(schema["properties"]["_links"]["properties"]["self"]["type"], "string");
@@ -398,7 +399,7 @@ fn refuses_ambiguous_edits() {
 
 #[test]
 fn the_document_defines_every_operation_and_schema() {
-    let document = openapi::document();
+    let document = openapi::document(&ROUTES);
     let ids: BTreeSet<_> = ROUTES.iter().map(|route| route.id).collect();
     assert!(ids.len() == ROUTES.len() && !ids.contains(""));
     let paths = document["paths"].as_object().unwrap().values();
