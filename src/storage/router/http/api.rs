@@ -127,7 +127,7 @@ async fn serve(
     };
 
     if !matches!(route.action, Action::Repository(..)) {
-        inputs::check(route, &request)?;
+        inputs::check(&route.request, &request)?;
     }
     match route.action {
         Action::Repository(access, handler) => {
@@ -136,8 +136,8 @@ async fn serve(
                 if !session.exists() {
                     return Err(ContentError::Git(GitError::NotFound));
                 }
-                inputs::check(route, &request)?;
-                handler(Context::new(route, session, request, body)).await
+                inputs::check(&route.request, &request)?;
+                handler(Context::new(&route.request, session, request, body)).await
             };
             call(frontend, caller, name, access, is_write, run).await
         }

@@ -13,11 +13,10 @@ use trued_runtime::body::{ByteStream, into_stream};
 use trued_runtime::memory::Reservation;
 
 use super::errors::unexpected_answer;
-use super::inputs;
+use super::inputs::{self, RequestSpec};
 use super::links::Link;
 use super::reply::{self, Reply};
 use super::request::{ApiRequest, Rest};
-use super::routes::Route;
 use crate::service::{ContentError, ContentSession, GitError};
 
 /// A larger body is parsed on a blocking thread.
@@ -28,7 +27,7 @@ pub(super) struct Context {
     pub(super) request: ApiRequest,
     /// The URL of the repository, under its current name.
     pub(super) url: Link,
-    route: &'static Route,
+    spec: &'static RequestSpec,
     body: Mutex<Body>,
     /// Covers the body and the answers until the handler has built its response.
     memory: Mutex<Vec<Reservation>>,
@@ -36,13 +35,13 @@ pub(super) struct Context {
 
 impl Context {
     pub(super) fn new(
-        route: &'static Route,
+        spec: &'static RequestSpec,
         session: ContentSession,
         request: ApiRequest,
         body: Body,
     ) -> Self {
         let url = Link::repository(&request.base_url, session.name());
-        Self { session, request, url, route, body: Mutex::new(body), memory: Mutex::default() }
+        Self { session, request, url, spec, body: Mutex::new(body), memory: Mutex::default() }
     }
 
     pub(super) fn argument(&self) -> GitBytes {
@@ -64,8 +63,8 @@ impl Context {
         let body = std::mem::take(&mut *self.body.lock());
         let (json, memory) = self.session.read_body(into_stream(body)).await?;
         let is_small = json.len() <= MAX_INLINE_BODY_BYTES;
-        let route = self.route;
-        let parse = move || (inputs::parse_body::<T>(route, &json), memory);
+        let spec = self.spec;
+        let parse = move || (inputs::parse_body::<T>(spec, &json), memory);
         let (parsed, memory) = if is_small {
             parse()
         } else {

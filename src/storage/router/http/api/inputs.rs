@@ -1,7 +1,7 @@
 //! Refuses input that a route would ignore, so that no request succeeds with another meaning.
 //!
-//! A write takes only what its [`Route`] declares. A read also takes query parameters that neither
-//! the route nor GitHub defines, because a cache buster can have any name.
+//! A write takes only what its [`RequestSpec`] declares. A read also takes query parameters that
+//! neither the route nor GitHub defines, because a cache buster can have any name.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -13,13 +13,32 @@ use serde::de::{DeserializeOwned, Error as _, IgnoredAny, MapAccess, Visitor};
 use trued_model::wire::content::GitBytes;
 
 use super::request::{ApiRequest, Media};
-use super::routes::Route;
 use crate::service::{ContentError, GitError};
 
 /// The only precondition on a ref.
 pub(super) const EXPECTED_HEAD: &str = "expected_head";
 /// Decap CMS adds this query parameter to writes too.
 const CACHE_BUSTER: &str = "ts";
+
+/// What a request to one route may contain.
+pub(super) struct RequestSpec {
+    pub(super) method: Method,
+    /// The names of the query parameters.
+    pub(super) query: &'static [&'static str],
+    /// GitHub's other query parameters, each with the one value that describes what the route does.
+    pub(super) fixed: &'static [(&'static str, &'static str)],
+    /// The names of the body's fields.
+    pub(super) fields: Vec<String>,
+    /// Other fields that the body may have.
+    pub(super) tolerated: Vec<(&'static str, Tolerated)>,
+}
+
+impl RequestSpec {
+    /// Declares no parameters and no fields.
+    pub(super) const fn new(method: Method) -> Self {
+        Self { method, query: &[], fixed: &[], fields: Vec::new(), tolerated: Vec::new() }
+    }
+}
 
 /// The values with which a field is accepted, although it has no effect.
 #[derive(Clone, Copy)]
@@ -45,50 +64,50 @@ fn unsupported(kind: &str, name: &str) -> String {
 }
 
 /// Checks everything but the body.
-pub(super) fn check(route: &Route, request: &ApiRequest) -> Result<(), ContentError> {
-    let refusal = header_refusal(route, request).or_else(|| query_refusal(route, request));
+pub(super) fn check(spec: &RequestSpec, request: &ApiRequest) -> Result<(), ContentError> {
+    let refusal = header_refusal(spec, request).or_else(|| query_refusal(spec, request));
     refusal.map(ContentError::Invalid).map_or(Ok(()), Err)
 }
 
-fn header_refusal(route: &Route, request: &ApiRequest) -> Option<String> {
+fn header_refusal(spec: &RequestSpec, request: &ApiRequest) -> Option<String> {
     if request.media() == Media::Unsupported {
         return Some("the diff, patch and html media types are not supported; request JSON".into());
     }
-    let of_write = (route.method != Method::GET).then_some(header::IF_NONE_MATCH);
+    let of_write = (spec.method != Method::GET).then_some(header::IF_NONE_MATCH);
     let mut conditions =
         [header::IF_MATCH, header::IF_UNMODIFIED_SINCE].into_iter().chain(of_write);
     let name = conditions.find(|name| request.headers.contains_key(name))?;
     Some(format!("the header {name} is not supported; a conditional write takes {EXPECTED_HEAD}"))
 }
 
-fn query_refusal(route: &Route, request: &ApiRequest) -> Option<String> {
+fn query_refusal(spec: &RequestSpec, request: &ApiRequest) -> Option<String> {
     let mut seen = BTreeMap::new();
     for (spelling, value) in request.pairs() {
         let name = percent_decode_str(spelling).decode_utf8_lossy();
-        if let Some((_, only)) = route.fixed.iter().find(|(fixed, _)| *fixed == name) {
+        if let Some((_, only)) = spec.fixed.iter().find(|(fixed, _)| *fixed == name) {
             if !value.is_empty() && value != *only {
                 return Some(format!("this route supports only {name}={only}"));
             }
-        } else if route.query.contains(&&*name) {
+        } else if spec.query.contains(&&*name) {
             // Handlers look for the plain name, and read one value.
             if name != spelling || seen.insert(spelling, value).is_some_and(|old| old != value) {
                 return Some(format!("give the parameter `{name}` once, with exactly that name"));
             }
-        } else if route.method != Method::GET && name != CACHE_BUSTER {
+        } else if spec.method != Method::GET && name != CACHE_BUSTER {
             return Some(unsupported("parameter", &name));
         }
     }
     None
 }
 
-/// Parses the body of a request to `route`. An empty one counts as an object without fields.
+/// Parses the body of a request. An empty one counts as an object without fields.
 pub(super) fn parse_body<T: DeserializeOwned>(
-    route: &Route,
+    spec: &RequestSpec,
     json: &[u8],
 ) -> Result<T, ContentError> {
     let json = if json.is_empty() { b"{}".as_slice() } else { json };
     let mut checker = serde_json::Deserializer::from_slice(json);
-    let outcome = checker.deserialize_map(FieldCheck(route));
+    let outcome = checker.deserialize_map(FieldCheck(spec));
     outcome.and_then(|()| checker.end()).map_err(|error| body_error("request", &error))?;
     let mut parser = serde_json::Deserializer::from_slice(json);
     serde_path_to_error::deserialize(&mut parser).map_err(|error| {
@@ -115,7 +134,7 @@ fn body_error(subject: &str, error: &serde_json::Error) -> ContentError {
 }
 
 /// Checks the fields of a JSON object, without keeping its values.
-struct FieldCheck<'a>(&'a Route);
+struct FieldCheck<'a>(&'a RequestSpec);
 
 impl<'de> Visitor<'de> for FieldCheck<'_> {
     type Value = ();
@@ -125,12 +144,12 @@ impl<'de> Visitor<'de> for FieldCheck<'_> {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<(), A::Error> {
-        let Self(route) = self;
+        let Self(spec) = self;
         while let Some(name) = fields.next_key::<String>()? {
             // Octokit sends the parameters of a `DELETE` in its body.
-            let is_declared = route.fields.contains(&name)
-                || (route.method == Method::DELETE && route.query.contains(&name.as_str()));
-            let tolerated = route.tolerated.iter().find(|(field, _)| *field == name);
+            let is_declared = spec.fields.contains(&name)
+                || (spec.method == Method::DELETE && spec.query.contains(&name.as_str()));
+            let tolerated = spec.tolerated.iter().find(|(field, _)| *field == name);
             let is_refused = match (is_declared, tolerated) {
                 (true, _) | (_, Some((_, Tolerated::Any))) => {
                     fields.next_value::<IgnoredAny>()?;

@@ -26,7 +26,7 @@ pub(super) fn document(routes: &[Route]) -> Value {
     let mut schemas = Schemas::new();
     let mut paths = json!({});
     for route in routes {
-        let method = route.method.as_str().to_lowercase();
+        let method = route.request.method.as_str().to_lowercase();
         paths[format!("{BASE_PATH}{}", route.path)][method] = operation(route, &mut schemas);
     }
     json!({
@@ -74,7 +74,7 @@ fn parameters(route: &Route) -> Vec<Value> {
     };
     let in_path =
         route.path.split('/').filter_map(|part| part.strip_prefix('{')?.strip_suffix('}'));
-    let in_query = route.query.iter().copied().map(|name| parameter(name, "query"));
+    let in_query = route.request.query.iter().copied().map(|name| parameter(name, "query"));
     in_path.map(|name| parameter(name, "path")).chain(in_query).collect()
 }
 

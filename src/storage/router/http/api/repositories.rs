@@ -210,7 +210,7 @@ pub(super) fn parse_creation(
     json: &[u8],
 ) -> Result<(String, NewRepository), ContentError> {
     let CreateRepository { name, auto_init, private, visibility, object_format } =
-        inputs::parse_body(route, json)?;
+        inputs::parse_body(&route.request, json)?;
     check_visibility(request, private, visibility.as_deref())?;
     let options = NewRepository {
         format: object_format.unwrap_or(ObjectFormat::Sha1),

@@ -57,8 +57,8 @@ pub(super) fn find(method: &Method, path: &str) -> Result<Match, NoRoute> {
     let mut allowed = Vec::new();
     for route in routes {
         let Some(captures) = match_path(route, path) else { continue };
-        if route.method != *method {
-            allowed.push(route.method.as_str());
+        if route.request.method != *method {
+            allowed.push(route.request.method.as_str());
             continue;
         }
         let owner = decode(captures.owner)?;

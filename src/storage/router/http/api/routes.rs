@@ -5,7 +5,7 @@ use futures::future::BoxFuture;
 use utoipa::ToSchema;
 
 use super::context::Context;
-use super::inputs::Tolerated;
+use super::inputs::{RequestSpec, Tolerated};
 use super::reply::Reply;
 use super::schemas::{self, Describe};
 use crate::authorize::Access;
@@ -28,22 +28,14 @@ pub(super) enum Action {
 }
 
 pub(super) struct Route {
-    pub(super) method: Method,
+    pub(super) request: RequestSpec,
     /// `{owner}` and `{repo}` match one segment. Any other parameter matches the rest of the path.
     pub(super) path: String,
     pub(super) action: Action,
     /// The OpenAPI `operationId`.
     pub(super) id: &'static str,
     pub(super) summary: &'static str,
-    /// The names of the query parameters.
-    pub(super) query: &'static [&'static str],
-    /// GitHub's other query parameters, each with the one value that describes what the route does.
-    pub(super) fixed: &'static [(&'static str, &'static str)],
     pub(super) body: Option<Describe>,
-    /// The names of the body's fields.
-    pub(super) fields: Vec<String>,
-    /// Other fields that the body may have.
-    pub(super) tolerated: Vec<(&'static str, Tolerated)>,
     /// A status may have several forms.
     pub(super) responses: Vec<(u16, Payload)>,
 }
@@ -60,16 +52,12 @@ pub(super) enum Payload {
 impl Route {
     pub(super) fn new(method: Method, path: &str, action: Action) -> Self {
         Self {
-            method,
+            request: RequestSpec::new(method),
             path: path.to_owned(),
             action,
             id: "",
             summary: "",
-            query: &[],
-            fixed: &[],
             body: None,
-            fields: Vec::new(),
-            tolerated: Vec::new(),
             responses: Vec::new(),
         }
     }
@@ -89,20 +77,24 @@ impl Route {
         Self { id, summary, ..self }
     }
 
-    pub(super) fn query(self, query: &'static [&'static str]) -> Self {
-        Self { query, ..self }
+    pub(super) fn query(mut self, query: &'static [&'static str]) -> Self {
+        self.request.query = query;
+        self
     }
 
-    pub(super) fn fixed(self, fixed: &'static [(&'static str, &'static str)]) -> Self {
-        Self { fixed, ..self }
+    pub(super) fn fixed(mut self, fixed: &'static [(&'static str, &'static str)]) -> Self {
+        self.request.fixed = fixed;
+        self
     }
 
-    pub(super) fn accepts<T: ToSchema>(self) -> Self {
-        Self { body: Some(schemas::one::<T>), fields: schemas::field_names::<T>(), ..self }
+    pub(super) fn accepts<T: ToSchema>(mut self) -> Self {
+        self.body = Some(schemas::one::<T>);
+        self.request.fields = schemas::field_names::<T>();
+        self
     }
 
     pub(super) fn tolerates(mut self, fields: &[(&'static str, Tolerated)]) -> Self {
-        self.tolerated.extend_from_slice(fields);
+        self.request.tolerated.extend_from_slice(fields);
         self
     }
 

@@ -65,7 +65,7 @@ async fn json_of(reply: Reply) -> Value {
 
 fn commit_request(body: &Value) -> Result<CommitRequest, ContentError> {
     let json = body.to_string();
-    parse_body::<CommitFiles>(route("commit_files"), json.as_bytes())?.into_request(SIGNER)
+    parse_body::<CommitFiles>(&route("commit_files").request, json.as_bytes())?.into_request(SIGNER)
 }
 
 #[test]
@@ -180,7 +180,7 @@ fn repository_is_private_only_without_anonymous_reads() {
 fn fork_defaults_to_the_users_name_and_all_refs() {
     let parse = |source: &str, body: Value| {
         let body: forks::CreateFork =
-            parse_body(route("create_fork"), body.to_string().as_bytes()).unwrap();
+            parse_body(&route("create_fork").request, body.to_string().as_bytes()).unwrap();
         body.resolve(source, "ann").map(|fork| (fork.name, fork.refs))
     };
     assert_eq!(parse("a/b/c", json!({})), Ok(("ann/b/c".to_owned(), ForkedRefs::All)));
@@ -326,7 +326,7 @@ fn refuses_fields_that_would_be_ignored() {
         ("create_repository", r#"{"is_template": true}"#, true),
         ("create_repository", r#"{"license_template": "mit"}"#, true),
     ] {
-        let result = parse_body::<Value>(route(id), body.as_bytes());
+        let result = parse_body::<Value>(&route(id).request, body.as_bytes());
         assert_eq!(result.is_err(), is_refused, "{id} {body}");
     }
 }
@@ -346,12 +346,19 @@ fn refuses_parameters_and_headers_that_would_be_ignored() {
         ("list_repositories", "/?type=all&sort=full_name&direction=asc", false),
         ("list_repositories", "/?direction=desc", true),
     ] {
-        assert_eq!(inputs::check(route(id), &request(uri, &[])).is_err(), is_refused, "{id} {uri}");
+        assert_eq!(
+            inputs::check(&route(id).request, &request(uri, &[])).is_err(),
+            is_refused,
+            "{id} {uri}"
+        );
     }
     for name in ["if-match", "if-none-match", "if-unmodified-since"] {
         let conditional = request("/", &[(name, "*")]);
-        assert!(inputs::check(route("put_file"), &conditional).is_err(), "{name}");
-        assert_eq!(inputs::check(route("get_root"), &conditional).is_ok(), name == "if-none-match");
+        assert!(inputs::check(&route("put_file").request, &conditional).is_err(), "{name}");
+        assert_eq!(
+            inputs::check(&route("get_root").request, &conditional).is_ok(),
+            name == "if-none-match"
+        );
     }
     let conditional = request("/?expected_head=1", &[]);
     assert!(inputs::expected_head(&conditional, Some("2".to_owned())).is_err());
@@ -360,7 +367,7 @@ fn refuses_parameters_and_headers_that_would_be_ignored() {
 #[test]
 fn parses_edits() {
     let body = br#"{"message": "m", "content": "aG\nk=\n", "sha": ""}"#;
-    let put = parse_body::<PutFile>(route("put_file"), body).unwrap();
+    let put = parse_body::<PutFile>(&route("put_file").request, body).unwrap();
     let put = put.into_request("a".into(), SIGNER).unwrap();
     assert!(matches!(&put.changes[0].action, EditAction::Write { content, .. } if content == "hi"));
     assert!(matches!(put.changes[0].expected, ExpectedFile::Absent));
@@ -393,7 +400,7 @@ fn refuses_ambiguous_edits() {
     ] {
         assert!(matches!(commit_request(&body), Err(ContentError::Invalid(_))), "{body}");
     }
-    let broken = parse_body::<CommitFiles>(route("commit_files"), b"{");
+    let broken = parse_body::<CommitFiles>(&route("commit_files").request, b"{");
     assert!(matches!(broken, Err(ContentError::Git(GitError::InvalidRequest(_)))));
 }
 
@@ -422,7 +429,7 @@ fn the_reference_lists_exactly_the_routes() {
         .collect();
     let declared: BTreeSet<_> = ROUTES
         .iter()
-        .map(|route| format!("{} {}", route.method, route.path))
+        .map(|route| format!("{} {}", route.request.method, route.path))
         .map(|route| route.replace("/repos/{owner}/{repo}/", "/…/"))
         .collect();
     assert_eq!(documented, declared);
