@@ -130,7 +130,7 @@ async fn serve(
         inputs::check(&route.request, &request)?;
     }
     match route.action {
-        Action::Repository(access, handler) => {
+        Action::Repository(access, ref handler) => {
             let is_write = method != Method::GET;
             let run = move |session: ContentSession| async move {
                 if !session.exists() {

@@ -39,10 +39,8 @@ pub(super) fn routes() -> Vec<Route> {
         let route = route.query(&["download"]).responds(302, Payload::Empty);
         route.responds(200, Payload::Bytes(kind.content_type))
     };
-    let tar =
-        |path: &str| describe(Route::read(path, |context| Box::pin(show(context, &TAR))), &TAR);
-    let zip =
-        |path: &str| describe(Route::read(path, |context| Box::pin(show(context, &ZIP))), &ZIP);
+    let tar = |path: &str| describe(Route::read(path, |context| show(context, &TAR)), &TAR);
+    let zip = |path: &str| describe(Route::read(path, |context| show(context, &ZIP)), &ZIP);
     vec![
         tar("/tarball").named("get_default_tarball", "Download the default branch as tar.gz"),
         tar("/tarball/{ref}").named("get_tarball", "Download a revision as tar.gz"),

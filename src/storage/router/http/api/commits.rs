@@ -27,19 +27,19 @@ const COMPARED_COMMITS_PER_PAGE: usize = 250;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        Route::read("/git/commits/{commit_sha}", |context| Box::pin(show_object(context)))
+        Route::read("/git/commits/{commit_sha}", show_object)
             .named("get_git_commit", "Get a commit object")
             .returns::<GitCommit>(200),
-        Route::read("/commits", |context| Box::pin(list(context)))
+        Route::read("/commits", list)
             .named("list_commits", "List the history of a revision")
             .query(&["sha", "path", "author", "committer", "since", "until", "page", "per_page"])
             .lists::<CommitJson>(),
-        Route::read("/commits/{ref}", |context| Box::pin(show(context)))
+        Route::read("/commits/{ref}", show)
             .named("get_commit", "Get a commit and its changes")
             .query(&["page", "per_page"])
             .returns::<CommitJson>(200)
             .responds(200, Payload::Bytes(SHA_TYPE)),
-        Route::read("/compare/{basehead}", |context| Box::pin(compare(context)))
+        Route::read("/compare/{basehead}", compare)
             .named("compare", "Compare two revisions, given as BASE...HEAD")
             .query(&["page", "per_page"])
             .returns::<ComparisonJson>(200),

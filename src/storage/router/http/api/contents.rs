@@ -30,7 +30,7 @@ const MAX_INLINE_SIZE: ByteSize = ByteSize::mib(1);
 
 pub(super) fn routes() -> Vec<Route> {
     let contents = |path: &str| {
-        Route::read(path, |context| Box::pin(show(context)))
+        Route::read(path, show)
             .query(&["ref", "raw", "page", "per_page"])
             .fixed(&[("raw", "1")])
             .returns::<ContentJson>(200)
@@ -38,7 +38,7 @@ pub(super) fn routes() -> Vec<Route> {
             .responds(200, Payload::Bytes(RAW_TYPE))
     };
     let readme = |path: &str| {
-        Route::read(path, |context| Box::pin(show_readme(context)))
+        Route::read(path, show_readme)
             .query(&["ref", "raw"])
             .fixed(&[("raw", "1")])
             .returns::<ContentJson>(200)

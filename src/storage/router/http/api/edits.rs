@@ -19,21 +19,21 @@ use bodies::{CommitFiles, DeleteFile, MergeBranch, PutFile, Signer};
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        Route::write(Method::PUT, "/contents/{path}", |context| Box::pin(put_file(context)))
+        Route::write(Method::PUT, "/contents/{path}", put_file)
             .named("put_file", "Create or replace a file")
             .accepts::<PutFile>()
             .returns::<FileCommit>(200)
             .returns::<FileCommit>(201),
-        Route::write(Method::DELETE, "/contents/{path}", |context| Box::pin(delete_file(context)))
+        Route::write(Method::DELETE, "/contents/{path}", delete_file)
             .named("delete_file", "Delete a file")
             .query(&[EXPECTED_HEAD])
             .accepts::<DeleteFile>()
             .returns::<FileCommit>(200),
-        Route::write(Method::POST, "/commits", |context| Box::pin(commit_files(context)))
+        Route::write(Method::POST, "/commits", commit_files)
             .named("commit_files", "Write and delete several files in one commit")
             .accepts::<CommitFiles>()
             .returns::<CreatedCommit>(201),
-        Route::write(Method::POST, "/merges", |context| Box::pin(merge(context)))
+        Route::write(Method::POST, "/merges", merge)
             .named("merge", "Merge or squash a revision into a branch")
             .accepts::<MergeBranch>()
             .returns::<CommitJson>(201)

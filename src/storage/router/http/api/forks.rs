@@ -17,9 +17,9 @@ use crate::service::{ContentError, ForkedRefs, NewFork};
 
 pub(super) fn routes() -> Vec<Route> {
     // The session authorizes the new name.
-    let creation = Action::Repository(Access::Read, |context| Box::pin(create(context)));
+    let creation = Action::repository(Access::Read, create);
     vec![
-        Route::read("/forks", |context| Box::pin(list(context)))
+        Route::read("/forks", list)
             .named("list_forks", "List the readable forks of a repository")
             .query(&["page", "per_page", "after"])
             .fixed(&[("sort", "oldest")])

@@ -26,11 +26,11 @@ const BLOB_END: &[u8] = b"\"}";
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        Route::read("/git/trees/{tree_sha}", |context| Box::pin(show_tree(context)))
+        Route::read("/git/trees/{tree_sha}", show_tree)
             .named("get_tree", "Get a tree, by its ID, a revision or REVISION:PATH")
             .query(&["recursive"])
             .returns::<TreeJson>(200),
-        Route::read("/git/blobs/{file_sha}", |context| Box::pin(show_blob(context)))
+        Route::read("/git/blobs/{file_sha}", show_blob)
             .named("get_blob", "Get a blob of any size")
             .returns::<BlobJson>(200)
             .responds(200, Payload::Bytes(RAW_TYPE)),

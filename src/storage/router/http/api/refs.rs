@@ -29,25 +29,24 @@ const TAGS: &[u8] = b"refs/tags/";
 const MAX_FILTERED: usize = 10_000;
 
 pub(super) fn routes() -> Vec<Route> {
-    let ref_list =
-        |path: &str| Route::read(path, |context| Box::pin(list_refs(context))).lists::<RefJson>();
+    let ref_list = |path: &str| Route::read(path, list_refs).lists::<RefJson>();
     vec![
-        Route::read("/branches", |context| Box::pin(list_branches(context)))
+        Route::read("/branches", list_branches)
             .named("list_branches", "List branches")
             .query(&["protected", "page", "per_page"])
             .lists::<ShortBranch>(),
-        Route::read("/branches/{branch}", |context| Box::pin(show_branch(context)))
+        Route::read("/branches/{branch}", show_branch)
             .named("get_branch", "Get a branch and its commit")
             .returns::<BranchJson>(200),
-        Route::read("/tags", |context| Box::pin(list_tags(context)))
+        Route::read("/tags", list_tags)
             .named("list_tags", "List tags")
             .query(&["page", "per_page"])
             .lists::<TagJson>(),
-        Route::read("/git/ref/{ref}", |context| Box::pin(show_ref(context)))
+        Route::read("/git/ref/{ref}", show_ref)
             .named("get_ref", "Get a ref, such as heads/main")
             .returns::<RefJson>(200),
         ref_list("/git/refs").named("list_refs", "List all refs").query(&["page", "per_page"]),
-        Route::read("/git/refs/{ref}", |context| Box::pin(show_or_list_refs(context)))
+        Route::read("/git/refs/{ref}", show_or_list_refs)
             .named("get_or_list_refs", "Get a ref, or else the refs that start with the name")
             .query(&["page", "per_page"])
             .returns::<RefJson>(200)
@@ -58,15 +57,15 @@ pub(super) fn routes() -> Vec<Route> {
         ref_list("/git/matching-refs/{ref}")
             .named("list_matching_refs", "List the refs that start with a prefix")
             .query(&["page", "per_page"]),
-        Route::write(Method::POST, "/git/refs", |context| Box::pin(create(context)))
+        Route::write(Method::POST, "/git/refs", create)
             .named("create_ref", "Create a ref")
             .accepts::<CreateRef>()
             .returns::<RefJson>(201),
-        Route::write(Method::PATCH, "/git/refs/{ref}", |context| Box::pin(update(context)))
+        Route::write(Method::PATCH, "/git/refs/{ref}", update)
             .named("update_ref", "Move a ref")
             .accepts::<UpdateRef>()
             .returns::<RefJson>(200),
-        Route::write(Method::DELETE, "/git/refs/{ref}", |context| Box::pin(delete(context)))
+        Route::write(Method::DELETE, "/git/refs/{ref}", delete)
             .named("delete_ref", "Delete a ref")
             .query(&[EXPECTED_HEAD])
             .responds(204, Payload::Empty),

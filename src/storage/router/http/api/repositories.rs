@@ -29,8 +29,8 @@ const MAX_CREATION_BYTES: usize = 16 << 10;
 const CREATION_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(super) fn routes() -> Vec<Route> {
-    let change = Action::Repository(Access::Admin, |context| Box::pin(update(context)));
-    let deletion = Action::Repository(Access::Admin, |context| Box::pin(delete(context)));
+    let change = Action::repository(Access::Admin, update);
+    let deletion = Action::repository(Access::Admin, delete);
     vec![
         Route::new(Method::GET, "/orgs/{owner}/repos", Action::ListRepositories)
             .named("list_repositories", "List the readable repositories of an owner")
@@ -43,7 +43,7 @@ pub(super) fn routes() -> Vec<Route> {
             .tolerates(inputs::FORGE_SETTINGS)
             .tolerates(&[("description", Tolerated::Any), ("homepage", Tolerated::Any)])
             .returns::<RepositoryJson>(201),
-        Route::read("", |context| Box::pin(show(context)))
+        Route::read("", show)
             .named("get_repository", "Get a repository")
             .returns::<RepositoryDetailsJson>(200),
         Route::new(Method::PATCH, REPOSITORY_PATH, change)

@@ -13,9 +13,9 @@ use crate::service::ContentError;
 
 pub(super) const REPOSITORY_PATH: &str = "/repos/{owner}/{repo}";
 
-type Handler = fn(Context) -> BoxFuture<'static, Result<Reply, ContentError>>;
+type Handler =
+    Box<dyn Fn(Context) -> BoxFuture<'static, Result<Reply, ContentError>> + Send + Sync>;
 
-#[derive(Clone, Copy)]
 pub(super) enum Action {
     /// An operation on an existing repository.
     Repository(Access, Handler),
@@ -25,6 +25,16 @@ pub(super) enum Action {
     ShowUser,
     ShowRoot,
     ShowDocument,
+}
+
+impl Action {
+    /// Boxes the handler's future, so that one table can hold all handlers.
+    pub(super) fn repository<Work>(access: Access, handler: fn(Context) -> Work) -> Self
+    where
+        Work: Future<Output = Result<Reply, ContentError>> + Send + 'static,
+    {
+        Self::Repository(access, Box::new(move |context| Box::pin(handler(context))))
+    }
 }
 
 pub(super) struct Route {
@@ -63,13 +73,19 @@ impl Route {
     }
 
     /// Declares a read of a repository. `path` follows the repository's own.
-    pub(super) fn read(path: &str, handler: Handler) -> Self {
-        let action = Action::Repository(Access::Read, handler);
+    pub(super) fn read<Work>(path: &str, handler: fn(Context) -> Work) -> Self
+    where
+        Work: Future<Output = Result<Reply, ContentError>> + Send + 'static,
+    {
+        let action = Action::repository(Access::Read, handler);
         Self::new(Method::GET, &format!("{REPOSITORY_PATH}{path}"), action)
     }
 
-    pub(super) fn write(method: Method, path: &str, handler: Handler) -> Self {
-        let action = Action::Repository(Access::Write, handler);
+    pub(super) fn write<Work>(method: Method, path: &str, handler: fn(Context) -> Work) -> Self
+    where
+        Work: Future<Output = Result<Reply, ContentError>> + Send + 'static,
+    {
+        let action = Action::repository(Access::Write, handler);
         Self::new(method, &format!("{REPOSITORY_PATH}{path}"), action)
     }
 

@@ -15,7 +15,7 @@ use crate::service::ContentError;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        Route::read("/git/tags/{tag_sha}", |context| Box::pin(show(context)))
+        Route::read("/git/tags/{tag_sha}", show)
             .named("get_tag", "Get an annotated tag")
             .returns::<GitTag>(200),
     ]
