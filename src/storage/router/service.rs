@@ -9,12 +9,14 @@ mod authorization;
 mod content;
 mod deadline;
 mod dispatch;
+mod error;
 mod lfs;
 mod limits;
 mod push;
 mod read;
 mod recheck;
 mod request;
+mod response;
 mod run_queue;
 mod telemetry;
 
@@ -27,7 +29,7 @@ use tower::{Layer, ServiceBuilder, service_fn};
 use crate::authorize::Authorizer;
 use authorization::Authorization;
 use deadline::Deadline;
-use telemetry::Rejection;
+use error::Rejection;
 
 pub(crate) use content::RefLocks;
 pub use content::{
@@ -36,10 +38,12 @@ pub use content::{
     NewRepository, RepositoryInfo, RepositoryList, RepositoryLister,
 };
 pub(crate) use dispatch::Dispatcher;
+pub use error::GitError;
 pub use lfs::{LfsCall, LfsRequest};
 pub(crate) use limits::ConcurrencyLimits;
 pub(crate) use request::requested_protocol;
-pub use request::{GitCall, GitError, GitRequest, GitResponse};
+pub use request::{GitCall, GitRequest};
+pub use response::GitResponse;
 pub(crate) use telemetry::{RejectionCounter, log_denial};
 
 /// The service with all of its layers. It is always ready, and rejects requests beyond its limits.

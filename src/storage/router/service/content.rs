@@ -32,7 +32,7 @@ use trued_runtime::body::{BodyDeadline, ByteStream};
 use trued_runtime::memory::{Account, Reservation};
 
 use super::authorization::RequestContext;
-use super::dispatch::LOOKUP_FAILED_MESSAGE;
+use super::error::LOOKUP_FAILED_MESSAGE;
 use super::read::ReadGuard;
 use super::{Dispatcher, GitError, GitResponse};
 use crate::authorize::{Access, AuthTarget};

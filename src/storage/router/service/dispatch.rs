@@ -10,6 +10,7 @@ use trued_replication::reads::ReadRouter;
 
 use super::authorization::AuthorizedRequest;
 use super::content::RefLocks;
+use super::error::LOOKUP_FAILED_MESSAGE;
 use super::{ContentSession, GitCall, GitError, GitResponse, Rejection};
 use crate::RouterSettings;
 use crate::authorize::Access;
@@ -17,9 +18,6 @@ use crate::lfs::LfsContext;
 use crate::metrics::RouterMetrics;
 use crate::recent_reads::RecentReads;
 use crate::route_cache::{DatabaseDown, RouteCache};
-
-pub(super) const LOOKUP_FAILED_MESSAGE: &str =
-    "cannot look up the repository: the database is down";
 
 /// Serves authorized requests.
 #[derive(Debug)]

@@ -1,14 +1,10 @@
-//! Requests, responses and errors of the Git service.
+//! The requests of the Git service.
 
 use std::net::IpAddr;
 
-use axum::http::response::Parts;
-use bytes::Bytes;
-use futures::{StreamExt as _, stream};
-use trued_model::refusal::{Refusal, RefusalKind};
 use trued_model::wire::read::ReadService;
 use trued_runtime::body::ByteStream;
-use trued_runtime::memory::{Account, MemoryError};
+use trued_runtime::memory::Account;
 
 use super::{ContentCall, LfsRequest};
 use crate::authorize::{Access, ClientCredentials};
@@ -95,94 +91,5 @@ impl GitCall {
                 GitEndpoint::Content
             }
         }
-    }
-}
-
-/// A response that has started. It holds the request's concurrency permit until `body` is dropped.
-pub struct GitResponse {
-    /// Git's output. Blocks may be empty. An error means that the response is incomplete, and the
-    /// transport must not report success.
-    pub body: ByteStream,
-    /// The length of `body` in bytes, if the whole response is buffered.
-    pub length: Option<usize>,
-    /// Whether git failed. `body` then contains the reason, in Git's protocol.
-    pub failed: bool,
-    /// The status and the headers. Only a [`ContentCall`] sets them.
-    pub head: Option<Box<Parts>>,
-}
-
-impl GitResponse {
-    /// Creates a successful response that is complete.
-    pub(crate) fn buffered(body: Bytes) -> Self {
-        Self { length: Some(body.len()), ..Self::streaming(stream::iter([Ok(body)]).boxed()) }
-    }
-
-    /// Creates a response that is still being produced.
-    pub(crate) fn streaming(body: ByteStream) -> Self {
-        Self { body, length: None, failed: false, head: None }
-    }
-}
-
-/// Why a request has no response. The `Display` form is meant for the Git user.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum GitError {
-    /// The credentials are missing, unknown, expired or revoked.
-    #[error("authentication required")]
-    Unauthenticated,
-    /// The repository does not exist, or the client may not read it.
-    #[error("repository not found")]
-    NotFound,
-    #[error("{0}")]
-    Forbidden(String),
-    /// An advertisement was requested under a former name. Contains the current name.
-    #[error("repository was renamed to {0}")]
-    Renamed(String),
-    #[error("{0}")]
-    InvalidRequest(String),
-    /// A limit is reached. The request may succeed later.
-    #[error("{0}")]
-    Overloaded(String),
-    /// Something has failed. The request may succeed later.
-    #[error("{0}")]
-    Unavailable(String),
-    /// An internal error that waiting does not resolve.
-    #[error("{0}")]
-    Failed(String),
-    /// A write is refused, for another reason than access.
-    #[error(transparent)]
-    Refused(Refusal),
-}
-
-impl GitError {
-    /// Returns the `outcome` label of a request that ends with this error.
-    pub(super) const fn outcome(&self) -> &'static str {
-        match self {
-            Self::Overloaded(_) => "overloaded",
-            Self::Unavailable(_) | Self::Failed(_) => "unavailable",
-            Self::Refused(refusal) => refusal.outcome(),
-            Self::Unauthenticated
-            | Self::NotFound
-            | Self::Forbidden(_)
-            | Self::Renamed(_)
-            | Self::InvalidRequest(_) => "refused",
-        }
-    }
-}
-
-impl From<Refusal> for GitError {
-    fn from(refusal: Refusal) -> Self {
-        match refusal.kind {
-            RefusalKind::Removed => Self::NotFound,
-            RefusalKind::Forbidden | RefusalKind::NeedsAdmin | RefusalKind::OverLimit => {
-                Self::Forbidden(refusal.reason)
-            }
-            _ => Self::Refused(refusal),
-        }
-    }
-}
-
-impl From<MemoryError> for GitError {
-    fn from(error: MemoryError) -> Self {
-        Self::Overloaded(error.to_string())
     }
 }

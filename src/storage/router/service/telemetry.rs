@@ -7,62 +7,16 @@ use std::sync::Arc;
 
 use tower::ServiceExt as _;
 use tracing::Instrument as _;
-use trued_model::refusal::Refusal;
 use trued_replication::metrics::PushMetrics;
 use trued_replication::request_tally::Circumstances;
-use trued_runtime::fair_share::LimitReached;
-use trued_runtime::memory::MemoryError;
 use trued_runtime::telemetry::LogLimit;
 
-use super::{GitCall, GitError, GitRequest, GitResponse, Next};
+use super::{GitCall, GitError, GitRequest, GitResponse, Next, Rejection};
 use crate::authorize::Access;
 use crate::metrics::RouterMetrics;
 
 /// Characters of a repository name that are logged. The client chooses the name.
 const MAX_LOGGED_NAME_CHARS: usize = 255;
-
-/// An error from an inner layer, and how to count it.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) struct Rejection {
-    error: GitError,
-    /// False if the error is counted elsewhere, or is a step of the protocol.
-    is_counted: bool,
-}
-
-impl Rejection {
-    pub(super) fn unavailable(message: &str) -> Self {
-        GitError::Unavailable(message.to_owned()).into()
-    }
-
-    pub(super) const fn uncounted(error: GitError) -> Self {
-        Self { error, is_counted: false }
-    }
-}
-
-impl From<GitError> for Rejection {
-    fn from(error: GitError) -> Self {
-        Self { error, is_counted: true }
-    }
-}
-
-impl From<LimitReached> for Rejection {
-    fn from(reached: LimitReached) -> Self {
-        GitError::Overloaded(reached.to_string()).into()
-    }
-}
-
-impl From<MemoryError> for Rejection {
-    fn from(error: MemoryError) -> Self {
-        GitError::from(error).into()
-    }
-}
-
-impl From<Refusal> for Rejection {
-    /// The push coordinator counts its own refusals, and an interrupted transfer was counted too.
-    fn from(refusal: Refusal) -> Self {
-        Self::uncounted(refusal.into())
-    }
-}
 
 /// Counts rejected requests. Pushes are counted separately, so that read traffic does not hide a
 /// push outage.

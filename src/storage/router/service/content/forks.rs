@@ -25,7 +25,7 @@ use super::{ContentError, ContentSession, NewRepository, RepositoryInfo};
 use crate::authorize::{Access, AuthDecision, AuthTarget, ClientCredentials};
 use crate::service::GitError;
 use crate::service::authorization::RequestContext;
-use crate::service::dispatch::LOOKUP_FAILED_MESSAGE;
+use crate::service::error::LOOKUP_FAILED_MESSAGE;
 use crate::service::recheck::{AccessClaim, Proof};
 use crate::target::{GitEndpoint, GitRequestTarget};
 
