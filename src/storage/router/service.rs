@@ -7,6 +7,7 @@
 
 mod authorization;
 mod content;
+mod context;
 mod deadline;
 mod dispatch;
 mod error;

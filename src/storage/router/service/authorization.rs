@@ -3,38 +3,19 @@
 use std::sync::{Arc, OnceLock};
 
 use tower::ServiceExt as _;
-use trued_db::serving::routing::Route;
 use trued_model::client::Client;
-use trued_runtime::fair_share::LimitReached;
 
+use super::context::RequestContext;
 use super::recheck::{AccessClaim, Proof};
+use super::request::AuthorizedRequest;
 use super::{
     ConcurrencyLimits, GitCall, GitError, GitRequest, GitResponse, LfsCall, LfsRequest, Next,
     Rejection,
 };
 use crate::authorize::{Access, AuthDecision, AuthTarget, Authorizer};
 use crate::lfs::{LfsContext, LfsToken};
-use crate::route_cache::{DatabaseDown, RouteCache};
+use crate::route_cache::RouteCache;
 use crate::target::GitRequestTarget;
-
-/// A request whose client has the access that it requires.
-pub(super) struct AuthorizedRequest {
-    pub(super) context: RequestContext,
-    /// The result of the lookup. `None` if the repository does not exist.
-    pub(super) route: Result<Option<Arc<Route>>, DatabaseDown>,
-    pub(super) call: GitCall,
-    /// Set for a push that must be refused. Git shows the reason only in a status report.
-    pub(super) shed: Option<LimitReached>,
-}
-
-/// The client of an authorized request, and its parameters.
-pub(super) struct RequestContext {
-    pub(super) target: GitRequestTarget,
-    pub(super) client: Client,
-    pub(super) claim: Arc<AccessClaim>,
-    pub(super) protocol: Option<&'static str>,
-    pub(super) route_override: Option<String>,
-}
 
 /// Turns a [`GitRequest`] into an [`AuthorizedRequest`].
 pub(super) struct Authorization {

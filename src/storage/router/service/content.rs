@@ -31,7 +31,7 @@ use trued_replication::content::{ContentReadError, ContentReply};
 use trued_runtime::body::{BodyDeadline, ByteStream};
 use trued_runtime::memory::{Account, Reservation};
 
-use super::authorization::RequestContext;
+use super::context::RequestContext;
 use super::error::LOOKUP_FAILED_MESSAGE;
 use super::read::ReadGuard;
 use super::{Dispatcher, GitError, GitResponse};

@@ -25,7 +25,7 @@ use trued_runtime::body::ByteStream;
 use trued_runtime::memory::hold;
 use trued_runtime::telemetry::LogLimit;
 
-use super::authorization::RequestContext;
+use super::context::RequestContext;
 use super::recheck::Proof;
 use super::{Dispatcher, GitError, GitResponse};
 use crate::authorize::{Access, ClientCredentials, CredentialReference};

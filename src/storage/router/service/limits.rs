@@ -14,7 +14,7 @@ use trued_model::client::Client;
 use trued_runtime::fair_share::{self, FairPermit, FairSemaphore, LimitReached};
 use trued_runtime::memory::{MemoryBudget, hold};
 
-use super::authorization::AuthorizedRequest;
+use super::request::AuthorizedRequest;
 use super::run_queue::RunQueueLimit;
 use super::{GitCall, GitResponse, Next, Rejection};
 use crate::RouterSettings;

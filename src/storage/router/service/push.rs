@@ -12,7 +12,7 @@ use trued_replication::push::{
 };
 use trued_runtime::body::ByteStream;
 
-use super::authorization::RequestContext;
+use super::context::RequestContext;
 use super::{Dispatcher, GitResponse, Rejection};
 use crate::authorize::{Access, AuthTarget};
 

@@ -18,7 +18,7 @@ use trued_replication::request_tally::Circumstances;
 use trued_rpc::GitReadOptions;
 use trued_runtime::body::{BodyDeadline, ByteStream};
 
-use super::authorization::RequestContext;
+use super::context::RequestContext;
 use super::{Dispatcher, GitError, GitResponse, Rejection};
 use crate::metrics::RouterMetrics;
 

@@ -1,13 +1,18 @@
 //! The requests of the Git service.
 
 use std::net::IpAddr;
+use std::sync::Arc;
 
+use trued_db::serving::routing::Route;
 use trued_model::wire::read::ReadService;
 use trued_runtime::body::ByteStream;
+use trued_runtime::fair_share::LimitReached;
 use trued_runtime::memory::Account;
 
+use super::context::RequestContext;
 use super::{ContentCall, LfsRequest};
 use crate::authorize::{Access, ClientCredentials};
+use crate::route_cache::DatabaseDown;
 use crate::target::{GitEndpoint, GitProgram};
 
 /// One request of Git's stateless protocol.
@@ -25,6 +30,16 @@ pub struct GitRequest {
     /// A signed routing override, not yet verified.
     pub route_override: Option<String>,
     pub call: GitCall,
+}
+
+/// A request whose client has the access that it requires.
+pub(super) struct AuthorizedRequest {
+    pub(super) context: RequestContext,
+    /// The result of the lookup. `None` if the repository does not exist.
+    pub(super) route: Result<Option<Arc<Route>>, DatabaseDown>,
+    pub(super) call: GitCall,
+    /// Set for a push that must be refused. Git shows the reason only in a status report.
+    pub(super) shed: Option<LimitReached>,
 }
 
 /// Returns the highest version in a `Git-Protocol` header or a `GIT_PROTOCOL` variable. No other

@@ -24,7 +24,7 @@ use super::repository::CreationRight;
 use super::{ContentError, ContentSession, NewRepository, RepositoryInfo};
 use crate::authorize::{Access, AuthDecision, AuthTarget, ClientCredentials};
 use crate::service::GitError;
-use crate::service::authorization::RequestContext;
+use crate::service::context::RequestContext;
 use crate::service::error::LOOKUP_FAILED_MESSAGE;
 use crate::service::recheck::{AccessClaim, Proof};
 use crate::target::{GitEndpoint, GitRequestTarget};
