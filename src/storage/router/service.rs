@@ -16,6 +16,7 @@ mod limits;
 mod push;
 mod read;
 mod recheck;
+mod ref_locks;
 mod request;
 mod response;
 mod run_queue;
@@ -32,7 +33,6 @@ use authorization::Authorization;
 use deadline::Deadline;
 use error::Rejection;
 
-pub(crate) use content::RefLocks;
 pub use content::{
     CommitRequest, Committed, ContentCall, ContentError, ContentSession, EditAction, ExpectedFile,
     FileEdit, ForkedRefs, ListRequest, MAX_BODY_BYTES, MAX_EDITS, NO_REPLY_ADDRESS, NewFork,
@@ -42,6 +42,7 @@ pub(crate) use dispatch::Dispatcher;
 pub use error::GitError;
 pub use lfs::{LfsCall, LfsRequest};
 pub(crate) use limits::ConcurrencyLimits;
+pub(crate) use ref_locks::RefLocks;
 pub(crate) use request::requested_protocol;
 pub use request::{GitCall, GitRequest};
 pub use response::GitResponse;

@@ -8,8 +8,8 @@ use trued_replication::creation::RepositoryCreator;
 use trued_replication::push::PushCoordinator;
 use trued_replication::reads::ReadRouter;
 
-use super::content::RefLocks;
 use super::error::LOOKUP_FAILED_MESSAGE;
+use super::ref_locks::RefLocks;
 use super::request::AuthorizedRequest;
 use super::{ContentSession, GitCall, GitError, GitResponse, Rejection};
 use crate::RouterSettings;

@@ -13,10 +13,10 @@ use trued_model::wire::content::{Answer, ContentQuery, RefEntry};
 use trued_model::wire::push::{RefCommand, RefName};
 use trued_replication::push::{AccessCheck as _, PushContext, Submission, submit};
 
-use super::locks::Turn;
 use super::validate::{self, BRANCH_PREFIX};
 use super::{ContentError, ContentSession};
 use crate::service::push::READ_ONLY_MESSAGE;
+use crate::service::ref_locks::Turn;
 
 /// How long a write waits for this router's earlier writes to its ref.
 const TURN_TIMEOUT: Duration = Duration::from_mins(1);
