@@ -6,6 +6,7 @@
 //! client may not read. No request body is read before the request is authorized.
 
 mod authorization;
+mod backend;
 mod content;
 mod context;
 mod deadline;
@@ -33,12 +34,12 @@ use authorization::Authorization;
 use deadline::Deadline;
 use error::Rejection;
 
+pub(crate) use backend::Dispatcher;
 pub use content::{
     CommitRequest, Committed, ContentCall, ContentError, ContentSession, EditAction, ExpectedFile,
     FileEdit, ForkedRefs, ListRequest, MAX_BODY_BYTES, MAX_EDITS, NO_REPLY_ADDRESS, NewFork,
     NewRepository, RepositoryInfo, RepositoryList, RepositoryLister,
 };
-pub(crate) use dispatch::Dispatcher;
 pub use error::GitError;
 pub use lfs::{LfsCall, LfsRequest};
 pub(crate) use limits::ConcurrencyLimits;
@@ -69,7 +70,7 @@ pub(crate) fn build(
         lfs: dispatcher.lfs.clone(),
     };
     let dispatcher = Arc::new(dispatcher);
-    let dispatch = service_fn(move |request| Arc::clone(&dispatcher).dispatch(request));
+    let dispatch = service_fn(move |request| dispatch::dispatch(Arc::clone(&dispatcher), request));
     ServiceBuilder::new()
         .layer(layer(Arc::clone(rejections), telemetry::observe))
         .layer(layer(Arc::new(deadline), Deadline::enforce))
