@@ -30,7 +30,7 @@ use metrics::{RouterMetrics, SshMetrics};
 use recent_reads::RecentReads;
 use request_history::RequestHistory;
 use route_cache::RouteCache;
-use service::{ConcurrencyLimits, Dispatcher, RefLocks, RejectionCounter, RepositoryLister};
+use service::{Backend, ConcurrencyLimits, RefLocks, RejectionCounter, RepositoryLister};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpListener;
@@ -120,7 +120,7 @@ impl Router {
             Arc::clone(&limits),
             Arc::clone(&rejections),
         ));
-        let dispatcher = Dispatcher {
+        let backend = Backend {
             settings: Arc::clone(&settings),
             route_cache: Arc::clone(&route_cache),
             creator: RepositoryCreator {
@@ -138,7 +138,7 @@ impl Router {
             ref_locks: RefLocks::default(),
         };
         // All transports share this service, and therefore its limits.
-        let service = service::build(dispatcher, Arc::clone(&authorizer), &limits, &rejections);
+        let service = service::build(backend, Arc::clone(&authorizer), &limits, &rejections);
 
         // Registered even without SSH, so that all routers export the same series.
         let ssh_metrics: SshMetrics = self.registry.register();

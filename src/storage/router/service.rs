@@ -34,7 +34,7 @@ use authorization::Authorization;
 use deadline::Deadline;
 use error::Rejection;
 
-pub(crate) use backend::Dispatcher;
+pub(crate) use backend::Backend;
 pub use content::{
     CommitRequest, Committed, ContentCall, ContentError, ContentSession, EditAction, ExpectedFile,
     FileEdit, ForkedRefs, ListRequest, MAX_BODY_BYTES, MAX_EDITS, NO_REPLY_ADDRESS, NewFork,
@@ -57,20 +57,20 @@ type Next<Request> = BoxCloneSyncService<Request, GitResponse, Rejection>;
 
 /// Builds the service. A request passes through the layers from top to bottom.
 pub(crate) fn build(
-    dispatcher: Dispatcher,
+    backend: Backend,
     authorizer: Arc<Authorizer>,
     limits: &Arc<ConcurrencyLimits>,
     rejections: &Arc<RejectionCounter>,
 ) -> GitService {
-    let deadline = Deadline::new(dispatcher.settings.deadline);
+    let deadline = Deadline::new(backend.settings.deadline);
     let authorization = Authorization {
         authorizer,
-        route_cache: Arc::clone(&dispatcher.route_cache),
+        route_cache: Arc::clone(&backend.route_cache),
         limits: Arc::clone(limits),
-        lfs: dispatcher.lfs.clone(),
+        lfs: backend.lfs.clone(),
     };
-    let dispatcher = Arc::new(dispatcher);
-    let dispatch = service_fn(move |request| dispatch::dispatch(Arc::clone(&dispatcher), request));
+    let backend = Arc::new(backend);
+    let dispatch = service_fn(move |request| dispatch::dispatch(Arc::clone(&backend), request));
     ServiceBuilder::new()
         .layer(layer(Arc::clone(rejections), telemetry::observe))
         .layer(layer(Arc::new(deadline), Deadline::enforce))

@@ -15,7 +15,7 @@ use crate::route_cache::RouteCache;
 
 /// Serves authorized requests. `read`, `push` and `lfs` have its methods.
 #[derive(Debug)]
-pub(crate) struct Dispatcher {
+pub(crate) struct Backend {
     pub(crate) settings: Arc<RouterSettings>,
     pub(crate) route_cache: Arc<RouteCache>,
     pub(crate) creator: RepositoryCreator,

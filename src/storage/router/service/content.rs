@@ -33,7 +33,7 @@ use trued_runtime::memory::{Account, Reservation};
 use super::context::RequestContext;
 use super::error::LOOKUP_FAILED_MESSAGE;
 use super::read::ReadGuard;
-use super::{Dispatcher, GitError, GitResponse};
+use super::{Backend, GitError, GitResponse};
 use crate::authorize::{Access, AuthTarget};
 
 pub use commit::{CommitRequest, Committed};
@@ -66,7 +66,7 @@ pub struct ContentCall {
 /// If the repository does not exist, all operations but [`Self::create`] and [`Self::read_body`]
 /// return [`GitError::NotFound`], which is also what a client without access gets.
 pub struct ContentSession {
-    dispatcher: Arc<Dispatcher>,
+    backend: Arc<Backend>,
     context: RequestContext,
     name: String,
     account: Account,
@@ -77,17 +77,17 @@ pub struct ContentSession {
 
 impl ContentSession {
     pub(super) fn new(
-        dispatcher: Arc<Dispatcher>,
+        backend: Arc<Backend>,
         context: RequestContext,
         route: Option<Arc<Route>>,
     ) -> Self {
         let name = route.as_ref().map_or(context.target.bare_name(), |route| route.name.as_str());
         Self {
             name: name.to_owned(),
-            account: dispatcher.settings.memory.account(&context.client),
+            account: backend.settings.memory.account(&context.client),
             route: Mutex::new(route),
             is_route_outdated: AtomicBool::new(false),
-            dispatcher,
+            backend,
             context,
         }
     }
@@ -161,8 +161,7 @@ impl ContentSession {
 
     async fn ask_replica(&self, query: &ContentQuery) -> Result<ContentReply, ContentError> {
         let route = self.current_route().await?;
-        let Dispatcher { reads, route_cache, recent_reads, metrics, settings, .. } =
-            &*self.dispatcher;
+        let Backend { reads, route_cache, recent_reads, metrics, settings, .. } = &*self.backend;
         let RequestContext { client, target, route_override, .. } = &self.context;
         recent_reads.add(route.id);
         let mut guard = ReadGuard::new(Arc::clone(metrics), route.id);
@@ -216,7 +215,7 @@ impl ContentSession {
     }
 
     async fn resolve(&self) -> Result<Option<Arc<Route>>, ContentError> {
-        let found = self.dispatcher.route_cache.resolve(&self.context.target).await;
+        let found = self.backend.route_cache.resolve(&self.context.target).await;
         found.map_err(|_| ContentError::unavailable(LOOKUP_FAILED_MESSAGE))
     }
 }

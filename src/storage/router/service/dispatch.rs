@@ -7,32 +7,30 @@ use trued_model::request_counts::RequestKind;
 
 use super::error::LOOKUP_FAILED_MESSAGE;
 use super::request::AuthorizedRequest;
-use super::{ContentSession, Dispatcher, GitCall, GitError, GitResponse, Rejection};
+use super::{Backend, ContentSession, GitCall, GitError, GitResponse, Rejection};
 use crate::authorize::Access;
 use crate::route_cache::DatabaseDown;
 
 pub(super) async fn dispatch(
-    dispatcher: Arc<Dispatcher>,
+    backend: Arc<Backend>,
     request: AuthorizedRequest,
 ) -> Result<GitResponse, Rejection> {
     let AuthorizedRequest { context, route, call, shed } = request;
     if let Some(limit) = shed
         && let GitCall::Push(body) = call
     {
-        return dispatcher
-            .reject_push(&context, Refusal::overloaded(limit.to_string()), body)
-            .await;
+        return backend.reject_push(&context, Refusal::overloaded(limit.to_string()), body).await;
     }
     match (route, call) {
         (Ok(route), GitCall::Lfs(request)) => {
             let is_read = request.call.access() == Access::Read;
-            let response = dispatcher.serve_lfs(&context, route, request).await?;
+            let response = backend.serve_lfs(&context, route, request).await?;
             let kind = if is_read { RequestKind::Read } else { RequestKind::Push };
-            dispatcher.metrics.tally.count_uncharted(kind);
+            backend.metrics.tally.count_uncharted(kind);
             Ok(response)
         }
         (Ok(route), GitCall::Content(call)) => {
-            Ok((call.run)(ContentSession::new(dispatcher, context, route)).await?)
+            Ok((call.run)(ContentSession::new(backend, context, route)).await?)
         }
         // The client is authorized for the current name, so it can be disclosed. Git follows
         // redirects only on its first request; later requests to a former name are served.
@@ -42,26 +40,24 @@ pub(super) async fn dispatch(
             Err(Rejection::uncounted(GitError::Renamed(route.name.clone())))
         }
         (Ok(Some(route)), GitCall::AdvertiseFetch) => {
-            dispatcher.advertise_fetch(&context, route).await
+            backend.advertise_fetch(&context, route).await
         }
         (Ok(Some(route)), GitCall::Read { service, body, gzip }) => {
-            dispatcher.read(&context, route, service, body, gzip).await
+            backend.read(&context, route, service, body, gzip).await
         }
         (Ok(Some(route)), GitCall::AdvertisePush) => {
-            dispatcher.advertise_push(&context, route.id).await
+            backend.advertise_push(&context, route.id).await
         }
-        (Ok(Some(route)), GitCall::Push(body)) => dispatcher.push(context, route.id, body).await,
-        (Ok(None), GitCall::AdvertisePush) if dispatcher.settings.auto_create => {
+        (Ok(Some(route)), GitCall::Push(body)) => backend.push(context, route.id, body).await,
+        (Ok(None), GitCall::AdvertisePush) if backend.settings.auto_create => {
             super::push::advertise_first_push(&context)
         }
-        (Ok(None), GitCall::Push(body)) if dispatcher.settings.auto_create => {
-            dispatcher.first_push(&context, body).await
+        (Ok(None), GitCall::Push(body)) if backend.settings.auto_create => {
+            backend.first_push(&context, body).await
         }
         (Ok(None), _) => Err(Rejection::from(GitError::NotFound)),
         (Err(DatabaseDown), GitCall::Push(body)) => {
-            dispatcher
-                .reject_push(&context, Refusal::unavailable(LOOKUP_FAILED_MESSAGE), body)
-                .await
+            backend.reject_push(&context, Refusal::unavailable(LOOKUP_FAILED_MESSAGE), body).await
         }
         (Err(DatabaseDown), _) => Err(Rejection::unavailable(LOOKUP_FAILED_MESSAGE)),
     }

@@ -27,7 +27,7 @@ use trued_runtime::telemetry::LogLimit;
 
 use super::context::RequestContext;
 use super::recheck::Proof;
-use super::{Dispatcher, GitError, GitResponse};
+use super::{Backend, GitError, GitResponse};
 use crate::authorize::{Access, ClientCredentials, CredentialReference};
 use crate::lfs::{DISABLED_MESSAGE, LfsContext, LfsToken, TOKEN_HEADER, TOKEN_TTL};
 use crate::target::NAME_ESCAPES;
@@ -69,7 +69,7 @@ impl LfsCall {
     }
 }
 
-impl Dispatcher {
+impl Backend {
     pub(super) async fn serve_lfs(
         &self,
         context: &RequestContext,

@@ -13,14 +13,14 @@ use trued_replication::push::{
 use trued_runtime::body::ByteStream;
 
 use super::context::RequestContext;
-use super::{Dispatcher, GitResponse, Rejection};
+use super::{Backend, GitResponse, Rejection};
 use crate::authorize::{Access, AuthTarget};
 
 /// Error for pushes while reads are served from the route cache.
 pub(super) const READ_ONLY_MESSAGE: &str =
     "the database is down: reads continue, but pushes are unavailable";
 
-impl Dispatcher {
+impl Backend {
     pub(super) async fn advertise_push(
         &self,
         context: &RequestContext,

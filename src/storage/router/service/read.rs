@@ -19,14 +19,14 @@ use trued_rpc::GitReadOptions;
 use trued_runtime::body::{BodyDeadline, ByteStream};
 
 use super::context::RequestContext;
-use super::{Dispatcher, GitError, GitResponse, Rejection};
+use super::{Backend, GitError, GitResponse, Rejection};
 use crate::metrics::RouterMetrics;
 
 /// A client that leaves after waiting this long for an advertisement has been failed. Any other
 /// read may be slow because of what the client has asked for.
 const CLIENT_PATIENCE: Duration = Duration::from_secs(8);
 
-impl Dispatcher {
+impl Backend {
     pub(super) async fn advertise_fetch(
         &self,
         context: &RequestContext,

@@ -99,7 +99,7 @@ impl ContentSession {
         validate::commit(&commit)?;
         validate::name_length(&head.0)?;
         let name = full_name(base);
-        let rules = self.dispatcher.push_coordinator.rules_for(id).await?;
+        let rules = self.backend.push_coordinator.rules_for(id).await?;
         let mut write = self.begin_write(&name, expected_head).await?;
         loop {
             let old = write

@@ -28,7 +28,7 @@ impl ContentSession {
         }
         // The server's own push would not check this.
         self.context.claim.recheck(self.auth_target()).await?;
-        let db = &self.dispatcher.creator.database;
+        let db = &self.backend.creator.database;
         let permit = write_gate::permit(db, Write::Override, Actor::Client, id).await??;
 
         let result = self.set_head(permit, name).await;
@@ -38,11 +38,11 @@ impl ContentSession {
 
     /// Runs in a task, so that a client cannot avoid the audit entry by disconnecting.
     async fn set_head(&self, permit: Permit, branch: String) -> Result<(), ContentError> {
-        let coordinator = Arc::clone(&self.dispatcher.push_coordinator);
+        let coordinator = Arc::clone(&self.backend.push_coordinator);
         let user = self.user().to_owned();
         let repository = self.name.clone();
         let (sender, receiver) = oneshot::channel();
-        self.dispatcher.push_coordinator.tasks.spawn_once(async move {
+        self.backend.push_coordinator.tasks.spawn_once(async move {
             let result = push::set_head(&coordinator, permit, &user, &branch).await;
             // Audit failures too: the update may have been committed despite the error.
             let error = result.as_ref().err().map(ToString::to_string);

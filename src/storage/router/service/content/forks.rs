@@ -101,7 +101,7 @@ impl ContentSession {
             new_name: destination.name.clone(),
         });
         let memory = destination.account.reserve(FORK_MEMORY)?;
-        let dispatcher = Arc::clone(&self.dispatcher);
+        let backend = Arc::clone(&self.backend);
         let name = destination.name.clone();
         let user = destination.user().to_owned();
         let (sender, receiver) = oneshot::channel();
@@ -111,20 +111,20 @@ impl ContentSession {
                 source,
                 name: &name,
                 branch: branch.as_ref().map(|branch| branch.0.as_slice()),
-                hidden_refs: &dispatcher.settings.hide_refs,
+                hidden_refs: &backend.settings.hide_refs,
                 user: &user,
                 reason: Some("forked through the content API"),
                 is_charged: right.is_charged(),
                 replication_factor: None,
                 labels: Labels::default(),
-                lfs: dispatcher.lfs.as_ref().map(|lfs| &lfs.store),
+                lfs: backend.lfs.as_ref().map(|lfs| &lfs.store),
                 access_check: Some(access),
             };
-            let forking = dispatcher.creator.fork(&dispatcher.push_coordinator, options);
+            let forking = backend.creator.fork(&backend.push_coordinator, options);
             // The client may have disconnected.
             let _ = sender.send(forking.await);
         };
-        self.dispatcher.push_coordinator.tasks.spawn_once(work.in_current_span());
+        self.backend.push_coordinator.tasks.spawn_once(work.in_current_span());
 
         let interrupted = |_| ContentError::OutcomeUnknown("the fork was interrupted".to_owned());
         let created = receiver.await.map_err(interrupted)??;
@@ -135,7 +135,7 @@ impl ContentSession {
     /// Opens a session with write access to another name, as the authorization layer would.
     async fn authorize_name(&self, name: String) -> Result<Self, ContentError> {
         let target = GitRequestTarget::new(name, GitEndpoint::Content).ok_or(GitError::NotFound)?;
-        let route = self.dispatcher.route_cache.resolve(&target).await;
+        let route = self.backend.route_cache.resolve(&target).await;
         let found = route.as_ref().ok().and_then(Option::as_deref);
         let auth_target = AuthTarget::resolved(&target, found);
         let own = &self.context.claim;
@@ -162,14 +162,14 @@ impl ContentSession {
         let client = Client::new(&claim.granted.get_or_init(|| allowance).user, claim.address);
         let context =
             RequestContext { target, client, claim, protocol: None, route_override: None };
-        Ok(Self::new(Arc::clone(&self.dispatcher), context, route))
+        Ok(Self::new(Arc::clone(&self.backend), context, route))
     }
 
     /// A fork's refs are not pushed, so it must not be a way around the limits on the client's
     /// pushes. The creator checks the branch rules and runs the hook, because only it knows the
     /// refs. It cannot run a hook that reads objects.
     fn check_unrestricted(&self, right: CreationRight) -> Result<(), ContentError> {
-        let hook = self.dispatcher.push_coordinator.pre_receive_hook.as_ref();
+        let hook = self.backend.push_coordinator.pre_receive_hook.as_ref();
         let message = if self.context.claim.ref_limit().is_some() {
             "a token that is limited to some refs cannot create a fork"
         } else if right != CreationRight::Admin && hook.is_some_and(|hook| hook.needs_objects) {
@@ -201,8 +201,7 @@ impl ContentSession {
         fork: &RepositoryInfo,
     ) -> Result<Option<RepositoryInfo>, ContentError> {
         let Some(id) = fork.parent else { return Ok(None) };
-        let Some(parent) = repositories::summary(&self.dispatcher.creator.database, id).await?
-        else {
+        let Some(parent) = repositories::summary(&self.backend.creator.database, id).await? else {
             return Ok(None);
         };
         Ok(self.may_read(&parent, None).await?.then(|| RepositoryInfo::from(parent)))
@@ -217,7 +216,7 @@ impl ContentSession {
         counting_limit: usize,
     ) -> Result<Paged<RepositoryInfo>, ContentError> {
         let parent = self.id()?;
-        let db = &self.dispatcher.creator.database;
+        let db = &self.backend.creator.database;
         let AccessClaim { authorizer, address, .. } = &*self.context.claim;
         let patterns = authorizer.readable_patterns(self.credentials(), *address).await;
         let batch = if patterns.is_some() { MATCHED_BATCH } else { FORGE_BATCH };

@@ -15,12 +15,12 @@ impl ContentSession {
         &self,
         blob: &[u8],
     ) -> Result<Option<(LfsObject, ByteStream)>, ContentError> {
-        let Some(lfs) = self.dispatcher.lfs.as_deref() else { return Ok(None) };
+        let Some(lfs) = self.backend.lfs.as_deref() else { return Ok(None) };
         let Some(pointer) = parse_pointer(blob) else { return Ok(None) };
         let Ok(oid) = pointer.oid.parse() else { return Ok(None) };
         let object = LfsObject { oid, size: pointer.size };
         let route = self.current_route().await?;
-        let download = self.dispatcher.download_lfs(lfs, &self.context.client, &route, object, 0);
+        let download = self.backend.download_lfs(lfs, &self.context.client, &route, object, 0);
         match download.await {
             Ok(data) => Ok(Some((object, data))),
             Err(GitError::NotFound) => Err(ContentError::NotFound(

@@ -75,7 +75,7 @@ impl RefWrite<'_> {
             Err(Refusal { kind: RefusalKind::Stale, .. })
                 if self.expected.is_none() && Instant::now() < self.retry_until =>
             {
-                let rng = &self.session.dispatcher.push_coordinator.rng;
+                let rng = &self.session.backend.push_coordinator.rng;
                 tokio::time::sleep(rng.up_to(RETRY_BACKOFF.delay(self.retries))).await;
                 self.retries += 1;
                 Ok(false)
@@ -94,7 +94,7 @@ impl ContentSession {
     /// Returns for each full ref name whether a branch rule covers it.
     pub async fn is_protected(&self, branches: &[RefName]) -> Result<Vec<bool>, ContentError> {
         let id = self.id()?;
-        let rules = self.dispatcher.push_coordinator.rules_for(id).await?;
+        let rules = self.backend.push_coordinator.rules_for(id).await?;
         Ok(branches.iter().map(|name| rules.protects(name)).collect())
     }
 
@@ -146,7 +146,7 @@ impl ContentSession {
         self.check_writable(name)?;
         let expected = expected.map(validate::object_id).transpose()?;
         let id = self.id()?;
-        let waiting = self.dispatcher.ref_locks.acquire(id, name);
+        let waiting = self.backend.ref_locks.acquire(id, name);
         let turn = tokio::time::timeout(TURN_TIMEOUT, waiting).await.map_err(|_| {
             ContentError::Overloaded(format!("too many writes are waiting for {name}: try again"))
         })?;
@@ -165,7 +165,7 @@ impl ContentSession {
     fn check_writable(&self, name: &RefName) -> Result<(), ContentError> {
         self.id()?;
         validate::ref_name(name)?;
-        if self.dispatcher.route_cache.is_database_down() {
+        if self.backend.route_cache.is_database_down() {
             return Err(ContentError::unavailable(READ_ONLY_MESSAGE));
         }
         if let Some(patterns) = self.context.claim.ref_limit()
@@ -191,7 +191,7 @@ impl ContentSession {
             client: self.context.client.clone(),
             access_check: Some(self.context.claim.clone()),
         };
-        let result = submit(&self.dispatcher.push_coordinator, &context, submission).await;
+        let result = submit(&self.backend.push_coordinator, &context, submission).await;
         self.expire_route();
         result
     }

@@ -86,7 +86,7 @@ impl ContentSession {
         claim.recheck(self.auth_target()).await?;
         let right = if claim.allows(Access::Admin, self.auth_target()).await {
             CreationRight::Admin
-        } else if self.dispatcher.settings.auto_create && claim.ref_limit().is_none() {
+        } else if self.backend.settings.auto_create && claim.ref_limit().is_none() {
             CreationRight::PushToCreate
         } else {
             let message = "creating a repository requires admin access to its name";
@@ -108,7 +108,7 @@ impl ContentSession {
             is_charged: right.is_charged(),
             reason: "created through the content API",
         };
-        if !self.dispatcher.creator.create_new(request).await? {
+        if !self.backend.creator.create_new(request).await? {
             return Err(ContentError::name_taken());
         }
         self.finish_creation(options).await
@@ -151,7 +151,7 @@ impl ContentSession {
             let message = format!("to delete this repository, use its exact name, {}", self.name);
             return Err(ContentError::Conflict(message));
         }
-        let db = &self.dispatcher.creator.database;
+        let db = &self.backend.creator.database;
         let permit = write_gate::permit(db, Write::Remove, Actor::Client, id).await??;
         let removal = RequestedRemoval::prepare(db, permit, &self.name).await?;
         let commit = removal.commit(db, self.user(), "deleted through the content API");
@@ -165,7 +165,7 @@ impl ContentSession {
     /// Like [`Self::describe`], without the default branch.
     pub async fn summary(&self) -> Result<RepositoryInfo, ContentError> {
         let id = self.id()?;
-        let summary = repositories::summary(&self.dispatcher.creator.database, id).await?;
+        let summary = repositories::summary(&self.backend.creator.database, id).await?;
         Ok(summary.ok_or(GitError::NotFound)?.into())
     }
 
