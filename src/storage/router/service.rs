@@ -14,6 +14,7 @@ mod dispatch;
 mod error;
 mod lfs;
 mod limits;
+mod listing;
 mod push;
 mod read;
 mod recheck;
@@ -21,6 +22,7 @@ mod ref_locks;
 mod request;
 mod response;
 mod run_queue;
+mod scan_limits;
 mod telemetry;
 
 use std::sync::Arc;
@@ -37,12 +39,13 @@ use error::Rejection;
 pub(crate) use backend::Backend;
 pub use content::{
     CommitRequest, Committed, ContentCall, ContentError, ContentSession, EditAction, ExpectedFile,
-    FileEdit, ForkedRefs, ListRequest, MAX_BODY_BYTES, MAX_EDITS, NO_REPLY_ADDRESS, NewFork,
-    NewRepository, RepositoryInfo, RepositoryList, RepositoryLister,
+    FileEdit, ForkedRefs, MAX_BODY_BYTES, MAX_EDITS, NO_REPLY_ADDRESS, NewFork, NewRepository,
+    RepositoryInfo,
 };
 pub use error::GitError;
 pub use lfs::{LfsCall, LfsRequest};
 pub(crate) use limits::ConcurrencyLimits;
+pub use listing::{ListRequest, RepositoryList, RepositoryLister};
 pub(crate) use ref_locks::RefLocks;
 pub(crate) use request::requested_protocol;
 pub use request::{GitCall, GitRequest};

@@ -75,7 +75,7 @@ impl ContentError {
     }
 
     /// Returns the `outcome` label of a read that failed with this error.
-    pub(super) const fn outcome(&self) -> &'static str {
+    pub(crate) const fn outcome(&self) -> &'static str {
         match self {
             Self::Overloaded(_) => "overloaded",
             Self::Unavailable(_) => "unavailable",

@@ -19,7 +19,6 @@ use trued_model::wire::content::{GitBytes, Page, Paged};
 use trued_replication::creation::fork::{ForkAccessCheck, ForkOptions};
 use trued_replication::push::{AccessCheck as _, authorizer_unavailable};
 
-use super::listing::{FORGE_BATCH, MATCHED_BATCH, MAX_FORGE_QUESTIONS, MAX_MATCHED_NAMES};
 use super::repository::CreationRight;
 use super::{ContentError, ContentSession, NewRepository, RepositoryInfo};
 use crate::authorize::{Access, AuthDecision, AuthTarget, ClientCredentials};
@@ -27,6 +26,9 @@ use crate::service::GitError;
 use crate::service::context::RequestContext;
 use crate::service::error::LOOKUP_FAILED_MESSAGE;
 use crate::service::recheck::{AccessClaim, Proof};
+use crate::service::scan_limits::{
+    FORGE_BATCH, MATCHED_BATCH, MAX_FORGE_QUESTIONS, MAX_MATCHED_NAMES,
+};
 use crate::target::{GitEndpoint, GitRequestTarget};
 
 /// Memory in bytes that a running fork holds. It bounds the forks whose clients have disconnected.

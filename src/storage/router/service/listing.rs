@@ -18,17 +18,12 @@ use trued_model::permissions::matches_glob;
 use trued_model::wire::content::{Page, Paged};
 use trued_runtime::random;
 
-use super::{ContentError, RepositoryInfo};
+use super::scan_limits::{FORGE_BATCH, MATCHED_BATCH, MAX_FORGE_QUESTIONS, MAX_MATCHED_NAMES};
+use super::{
+    ConcurrencyLimits, ContentError, GitError, RejectionCounter, RepositoryInfo, log_denial,
+};
 use crate::authorize::{Access, AuthDecision, AuthTarget, Authorizer, ClientCredentials};
-use crate::service::{ConcurrencyLimits, GitError, RejectionCounter, log_denial};
 
-/// Names that one request compares with patterns.
-pub(super) const MAX_MATCHED_NAMES: usize = 10_000;
-/// Names about which one request asks the forge.
-pub(super) const MAX_FORGE_QUESTIONS: usize = 1_024;
-/// Rows that are read at once. The forge is asked about its rows concurrently.
-pub(super) const MATCHED_BATCH: u32 = 128;
-pub(super) const FORGE_BATCH: u32 = 16;
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug)]
