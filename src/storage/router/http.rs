@@ -29,6 +29,7 @@ use trued_runtime::tls::ServerCertificate;
 
 use super::RouterSettings;
 use super::authorize::{Access, ClientCredentials};
+use super::outcome::RequestOutcome;
 use super::service::{
     GitCall, GitError, GitRequest, GitService, RejectionCounter, log_denial, requested_protocol,
 };
@@ -111,7 +112,7 @@ async fn handle(
     }
 
     let Some(target) = GitRequestTarget::parse(uri.path(), uri.query()) else {
-        frontend.rejections.count(Access::Read, "refused", "");
+        frontend.rejections.count(Access::Read, RequestOutcome::Refused, "");
         return responses::not_found();
     };
     let mut invalid_body = None;
@@ -145,7 +146,7 @@ async fn handle(
     let credentials = match parse_credentials(headers) {
         Ok(credentials) => credentials,
         Err(AuthHeaderError::Malformed) => {
-            frontend.rejections.count(access, "refused", "");
+            frontend.rejections.count(access, RequestOutcome::Refused, "");
             log_denial(address.network(), &target.name, access, MALFORMED_CREDENTIALS);
             return responses::unauthorized();
         }

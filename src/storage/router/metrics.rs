@@ -7,6 +7,8 @@ use trued_model::request_counts::RequestKind;
 use trued_replication::request_tally::{Circumstances, RequestTally};
 use trued_runtime::telemetry::metrics::{MetricSet, Registry};
 
+use crate::outcome::RequestOutcome;
+
 /// In seconds. An advertisement takes milliseconds and a failover takes seconds.
 const FIRST_BYTE_BUCKETS: [f64; 11] =
     [0.002, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 1.0, 2.5, 5.0, 15.0];
@@ -62,9 +64,9 @@ impl RouterMetrics {
         Self { tally, ..self }
     }
 
-    pub fn count_read(&self, outcome: &'static str, circumstances: Circumstances<'_>) {
-        self.series.reads.with([outcome]).inc();
-        self.tally.count(RequestKind::Read, outcome, circumstances);
+    pub fn count_read(&self, outcome: RequestOutcome, circumstances: Circumstances<'_>) {
+        self.series.reads.with([outcome.as_str()]).inc();
+        self.tally.count(RequestKind::Read, outcome.as_str(), circumstances);
     }
 
     pub fn count_failover(&self) {
@@ -130,7 +132,7 @@ mod tests {
     fn router_metrics_are_exported() {
         let registry = Registry::default();
         let router: RouterMetrics = registry.register();
-        router.count_read("served", Circumstances::default());
+        router.count_read(RequestOutcome::Served, Circumstances::default());
         router.count_bytes_sent(10);
         router.adjust_running_reads(1);
         router.observe_first_byte(Duration::from_millis(3));

@@ -82,6 +82,7 @@ impl RequestHistory {
 mod tests {
     use super::*;
     use crate::metrics::RouterMetrics;
+    use crate::outcome::RequestOutcome::{Abandoned, Broken, Overloaded, Refused, Served};
     use trued_db::scratch::ScratchDatabase;
     use trued_db::testing::query;
     use trued_model::{ByteSize, Millis, Timestamp};
@@ -95,7 +96,7 @@ mod tests {
         let reads = RouterMetrics::default().sharing(pushes.tally.clone());
         let mut history = RequestHistory::new(pushes.tally.clone());
         let unknown = trued_replication::request_tally::Circumstances::default();
-        for outcome in ["served", "refused", "abandoned", "overloaded", "broken"] {
+        for outcome in [Served, Refused, Abandoned, Overloaded, Broken] {
             reads.count_read(outcome, unknown);
         }
         reads.observe_first_byte(Duration::from_millis(4));

@@ -14,6 +14,7 @@ use trued_model::grant::Role;
 use trued_model::traffic::{CacheResult, TrafficStatus};
 use trued_replication::metrics::{PushMetrics, ReplicaMetrics};
 use trued_router::metrics::{RouterMetrics, SshMetrics};
+use trued_router::outcome::RequestOutcome;
 use trued_runtime::telemetry::metrics::Registry;
 use trued_runtime::telemetry::metrics::classic::to_classic;
 use trued_testkit::skip;
@@ -64,7 +65,7 @@ fn exposed() -> String {
     worker.succeeded("resync", 1, second);
     fleet.set_health_level(trued_api_types::HealthLevel::Ok);
     let unknown = trued_replication::request_tally::Circumstances::default();
-    router.count_read("served", unknown);
+    router.count_read(RequestOutcome::Served, unknown);
     router.count_route_lookup("sql");
     replicas.count_read_attempt("started");
     replicas.count_read_attempt("failed");

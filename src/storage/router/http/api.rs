@@ -43,6 +43,7 @@ use super::{
     parse_credentials, responses,
 };
 use crate::authorize::{Access, ClientCredentials};
+use crate::outcome::RequestOutcome;
 use crate::service::{
     ContentCall, ContentError, ContentSession, GitCall, GitError, GitRequest, GitResponse,
     log_denial,
@@ -106,7 +107,7 @@ async fn serve(
     let credentials = parse_credentials(&parts.headers).map_err(|error| match error {
         AuthHeaderError::Malformed => {
             let access = if method == Method::GET { Access::Read } else { Access::Write };
-            frontend.rejections.count(access, "refused", "");
+            frontend.rejections.count(access, RequestOutcome::Refused, "");
             log_denial(address, &name, access, MALFORMED_CREDENTIALS);
             GitError::Unauthenticated
         }

@@ -34,6 +34,7 @@ use super::error::LOOKUP_FAILED_MESSAGE;
 use super::read::ReadGuard;
 use super::{Backend, GitError, GitResponse};
 use crate::authorize::{Access, AuthTarget};
+use crate::outcome::RequestOutcome;
 
 pub use commit::{CommitRequest, Committed};
 pub use error::ContentError;
@@ -221,7 +222,7 @@ impl ContentSession {
 /// Counts the read as running until its data is dropped. Many callers need only the answer, so
 /// unread data does not make it abandoned.
 fn count_data(data: ByteStream, mut guard: ReadGuard) -> ByteStream {
-    guard.default_outcome = "served";
+    guard.default_outcome = RequestOutcome::Served;
     let count = move |block: &io::Result<Bytes>| match block {
         Ok(block) => guard.metrics.count_bytes_sent(block.len()),
         Err(error) => guard.record_error(error),

@@ -4,6 +4,8 @@ use trued_model::refusal::{Refusal, RefusalKind};
 use trued_runtime::fair_share::LimitReached;
 use trued_runtime::memory::MemoryError;
 
+use crate::outcome::RequestOutcome;
+
 pub(super) const LOOKUP_FAILED_MESSAGE: &str =
     "cannot look up the repository: the database is down";
 
@@ -38,17 +40,17 @@ pub enum GitError {
 }
 
 impl GitError {
-    /// Returns the `outcome` label of a request that ends with this error.
-    pub(super) const fn outcome(&self) -> &'static str {
+    /// Returns the outcome of a request that ends with this error.
+    pub(super) const fn outcome(&self) -> RequestOutcome {
         match self {
-            Self::Overloaded(_) => "overloaded",
-            Self::Unavailable(_) | Self::Failed(_) => "unavailable",
-            Self::Refused(refusal) => refusal.outcome(),
+            Self::Overloaded(_) => RequestOutcome::Overloaded,
+            Self::Unavailable(_) | Self::Failed(_) => RequestOutcome::Unavailable,
+            Self::Refused(refusal) => RequestOutcome::of_refusal(refusal),
             Self::Unauthenticated
             | Self::NotFound
             | Self::Forbidden(_)
             | Self::Renamed(_)
-            | Self::InvalidRequest(_) => "refused",
+            | Self::InvalidRequest(_) => RequestOutcome::Refused,
         }
     }
 }

@@ -30,6 +30,7 @@ use super::recheck::Proof;
 use super::{Backend, GitError, GitResponse};
 use crate::authorize::{Access, ClientCredentials, CredentialReference};
 use crate::lfs::{DISABLED_MESSAGE, LfsContext, LfsToken, TOKEN_HEADER, TOKEN_TTL};
+use crate::outcome::RequestOutcome;
 use crate::target::NAME_ESCAPES;
 
 /// How long an upload waits for memory, because git-lfs starts eight at once. It gives up after
@@ -160,7 +161,8 @@ impl Backend {
         let tally = self.metrics.tally.clone();
         let id = route.id;
         let body = stored.download(object, offset).await?.inspect_err(move |error| {
-            tally.count(RequestKind::Read, "broken", Circumstances::new(id, &error.to_string()));
+            let outcome = RequestOutcome::Broken.as_str();
+            tally.count(RequestKind::Read, outcome, Circumstances::new(id, &error.to_string()));
         });
         Ok(hold(body.boxed(), buffers))
     }

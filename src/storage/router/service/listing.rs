@@ -23,6 +23,7 @@ use super::{
     ConcurrencyLimits, ContentError, GitError, RejectionCounter, RepositoryInfo, log_denial,
 };
 use crate::authorize::{Access, AuthDecision, AuthTarget, Authorizer, ClientCredentials};
+use crate::outcome::RequestOutcome;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -148,7 +149,7 @@ impl RepositoryLister {
         owner: &str,
     ) -> Result<T, ContentError> {
         match &result {
-            Ok(_) => self.rejections.count(Access::Read, "served", ""),
+            Ok(_) => self.rejections.count(Access::Read, RequestOutcome::Served, ""),
             Err(ContentError::Git(GitError::Unauthenticated)) if credentials.is_none() => {}
             Err(error) => {
                 if *error == ContentError::Git(GitError::Unauthenticated) {

@@ -21,6 +21,7 @@ use trued_runtime::body::{BodyDeadline, ByteStream};
 use super::context::RequestContext;
 use super::{Backend, GitError, GitResponse, Rejection};
 use crate::metrics::RouterMetrics;
+use crate::outcome::RequestOutcome;
 
 /// A client that leaves after waiting this long for an advertisement has been failed. Any other
 /// read may be slow because of what the client has asked for.
@@ -49,12 +50,12 @@ impl Backend {
         let buffered =
             ReplayableBody::buffer(body, memory, MAX_REPLAY_BYTES, BodyDeadline::default()).await;
         let replay = buffered.map_err(|reason| {
-            self.metrics.count_read("abandoned", Circumstances::default());
+            self.metrics.count_read(RequestOutcome::Abandoned, Circumstances::default());
             Rejection::uncounted(GitError::InvalidRequest(reason.to_string()))
         })?;
 
         if replay.is_probe() {
-            self.metrics.count_read("served", Circumstances::default());
+            self.metrics.count_read(RequestOutcome::Served, Circumstances::default());
             return Ok(GitResponse::buffered(Bytes::new()));
         }
         let options = GitReadOptions { gzip, ..self.read_options(context, service) };
@@ -102,7 +103,7 @@ impl Backend {
             }
             // Git shows the body of an HTTP error only for the advertisement.
             Err(error) if error.concerns_replicas() && !is_advertisement => {
-                guard.record("unavailable", &error.to_string());
+                guard.record(RequestOutcome::Unavailable, &error.to_string());
                 let mut packet = BytesMut::new();
                 pktline::encode(&mut packet, format!("ERR {error}").as_bytes());
                 Ok(GitResponse { failed: true, ..GitResponse::buffered(packet.freeze()) })
@@ -126,7 +127,7 @@ impl Backend {
 pub(super) struct ReadGuard {
     pub(super) metrics: Arc<RouterMetrics>,
     /// The outcome if none is recorded. At first, that means that the client disconnected.
-    pub(super) default_outcome: &'static str,
+    pub(super) default_outcome: RequestOutcome,
     repository: RepositoryId,
     /// The time of the request, until its response starts.
     waiting_since: Option<Instant>,
@@ -140,7 +141,7 @@ impl ReadGuard {
         let waiting_since = Some(Instant::now());
         Self {
             metrics,
-            default_outcome: "abandoned",
+            default_outcome: RequestOutcome::Abandoned,
             repository,
             waiting_since,
             is_advertisement: false,
@@ -158,14 +159,14 @@ impl ReadGuard {
     pub(super) fn record_error(&mut self, error: &io::Error) {
         tracing::warn!(%error, "read failed after the response started");
         let outcome = match error.kind() {
-            io::ErrorKind::InvalidInput => "refused",
-            io::ErrorKind::ResourceBusy => "overloaded",
-            _ => "broken",
+            io::ErrorKind::InvalidInput => RequestOutcome::Refused,
+            io::ErrorKind::ResourceBusy => RequestOutcome::Overloaded,
+            _ => RequestOutcome::Broken,
         };
         self.record(outcome, &error.to_string());
     }
 
-    pub(super) fn record(&mut self, outcome: &'static str, cause: &str) {
+    pub(super) fn record(&mut self, outcome: RequestOutcome, cause: &str) {
         if !self.ended {
             self.ended = true;
             self.metrics.count_read(outcome, Circumstances::new(self.repository, cause));
@@ -177,7 +178,10 @@ impl Drop for ReadGuard {
     fn drop(&mut self) {
         let gave_up = self.waiting_since.is_some_and(|since| since.elapsed() >= CLIENT_PATIENCE);
         if gave_up && self.is_advertisement {
-            self.record("unavailable", "no replica answered before the client gave up");
+            self.record(
+                RequestOutcome::Unavailable,
+                "no replica answered before the client gave up",
+            );
         }
         self.record(self.default_outcome, "");
         self.metrics.adjust_running_reads(-1);
@@ -189,12 +193,14 @@ fn response(started: StartedRead, mut guard: ReadGuard) -> GitResponse {
     let StartedRead { head, rest, .. } = started;
     let failed = matches!(rest, Remainder::Failed(_));
     let (outcome, cause) = match rest {
-        Remainder::Complete => ("served", String::new()),
+        Remainder::Complete => (RequestOutcome::Served, String::new()),
         Remainder::Failed(failure) => {
             let outcome = match failure.kind {
-                FailureKind::Transfer | FailureKind::Interrupted | FailureKind::Hung => "broken",
-                FailureKind::Overloaded => "overloaded",
-                _ => "refused",
+                FailureKind::Transfer | FailureKind::Interrupted | FailureKind::Hung => {
+                    RequestOutcome::Broken
+                }
+                FailureKind::Overloaded => RequestOutcome::Overloaded,
+                _ => RequestOutcome::Refused,
             };
             (outcome, failure.reason)
         }
@@ -232,12 +238,12 @@ impl StreamingBody {
                 Some((Ok(block), self))
             }
             Ok(None) => {
-                self.guard.record("served", "");
+                self.guard.record(RequestOutcome::Served, "");
                 None
             }
             // The response ends with the reason. Aborting would add a misleading network error.
             Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {
-                self.guard.record("overloaded", "");
+                self.guard.record(RequestOutcome::Overloaded, "");
                 None
             }
             Err(error) => {

@@ -14,6 +14,7 @@ use trued_runtime::telemetry::LogLimit;
 use super::{GitCall, GitError, GitRequest, GitResponse, Next, Rejection};
 use crate::authorize::Access;
 use crate::metrics::RouterMetrics;
+use crate::outcome::RequestOutcome;
 
 /// Characters of a repository name that are logged. The client chooses the name.
 const MAX_LOGGED_NAME_CHARS: usize = 255;
@@ -27,11 +28,13 @@ pub(crate) struct RejectionCounter {
 }
 
 impl RejectionCounter {
-    pub(crate) fn count(&self, access: Access, outcome: &'static str, cause: &str) {
+    pub(crate) fn count(&self, access: Access, outcome: RequestOutcome, cause: &str) {
         let circumstances = Circumstances::because(cause);
         match access {
             Access::Read => self.reads.count_read(outcome, circumstances),
-            Access::Write | Access::Admin => self.pushes.rejected_early(outcome, circumstances),
+            Access::Write | Access::Admin => {
+                self.pushes.rejected_early(outcome.as_str(), circumstances);
+            }
         }
     }
 }

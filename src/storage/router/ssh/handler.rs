@@ -7,6 +7,7 @@
 use super::channel::{self, Login};
 use super::connection::Connection;
 use crate::authorize::{Access, ClientCredentials, SshAuthError};
+use crate::outcome::RequestOutcome;
 use russh::keys::{Algorithm, Certificate, HashAlg, PublicKey};
 use russh::server::{
     Auth, ChannelOpenHandle, Handler, Msg, PublicKeyOffer, Response, Session, VerifiedPublicKey,
@@ -111,7 +112,11 @@ impl Drop for ClientHandler {
         let client = self.connection.address;
         if self.was_unverifiable && self.login.credentials.is_none() {
             let cause = SshAuthError::Unavailable.to_string();
-            self.connection.server.rejections.count(Access::Read, "unavailable", &cause);
+            self.connection.server.rejections.count(
+                Access::Read,
+                RequestOutcome::Unavailable,
+                &cause,
+            );
         }
         if self.has_tried_login
             && !self.connection.authenticated.is_cancelled()

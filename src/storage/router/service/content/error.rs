@@ -11,6 +11,7 @@ use trued_replication::reads::ReadError;
 use trued_runtime::memory::MemoryError;
 use trued_runtime::telemetry::with_causes;
 
+use crate::outcome::RequestOutcome;
 use crate::service::GitError;
 
 /// Why an operation failed. The `Display` form is meant for the client. A write changed nothing
@@ -74,13 +75,13 @@ impl ContentError {
         Self::Invalid("name already exists on this account".to_owned())
     }
 
-    /// Returns the `outcome` label of a read that failed with this error.
-    pub(crate) const fn outcome(&self) -> &'static str {
+    /// Returns the outcome of a read that failed with this error.
+    pub(crate) const fn outcome(&self) -> RequestOutcome {
         match self {
-            Self::Overloaded(_) => "overloaded",
-            Self::Unavailable(_) => "unavailable",
+            Self::Overloaded(_) => RequestOutcome::Overloaded,
+            Self::Unavailable(_) => RequestOutcome::Unavailable,
             Self::Git(error) => error.outcome(),
-            _ => "refused",
+            _ => RequestOutcome::Refused,
         }
     }
 }
