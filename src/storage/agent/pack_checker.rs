@@ -24,7 +24,7 @@ use trued_git::{ResourceUsage, UsageMeter};
 use trued_model::ByteSize;
 use trued_model::fleet::ObjectFormat;
 use trued_model::wire::push::LfsPointer;
-use trued_pack::{NewPack, Push, SmallFile, TipChanges};
+use trued_pack::{CommitPair, NewPack, Push, SmallFile, TipChanges};
 
 use message::{Answer, Request, Response, Task};
 
@@ -166,7 +166,7 @@ impl PackChecker {
         repository: &Path,
         format: ObjectFormat,
         staged: Option<PathBuf>,
-        pairs: Vec<(String, String)>,
+        pairs: Vec<CommitPair>,
         meter: &UsageMeter,
     ) -> Option<Vec<Option<bool>>> {
         let count = pairs.len();
@@ -311,7 +311,7 @@ struct FreeSlot(Option<Connection>);
 #[derive(Debug, Clone, Default)]
 pub(crate) struct PushQuestions {
     /// For [`trued_pack::are_ancestors`].
-    pub(crate) pairs: Vec<(String, String)>,
+    pub(crate) pairs: Vec<CommitPair>,
     /// Set if it needs the new LFS pointers.
     pub(crate) tip_changes: Option<TipChanges>,
 }

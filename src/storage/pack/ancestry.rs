@@ -3,6 +3,7 @@
 use std::collections::{BinaryHeap, HashSet};
 
 use gix_object::Kind;
+use serde::{Deserialize, Serialize, Serializer};
 
 use crate::object::{Commit, parse_id};
 use crate::store::StoreReader;
@@ -11,21 +12,36 @@ use crate::{Declined, ObjectStore, require};
 /// Commits that are read for one pair.
 const MAX_COMMITS: usize = 1_000;
 
-/// Returns for each pair of hexadecimal IDs whether the first is an ancestor of the second, or
-/// `None` if git must decide. All pairs share one budget.
-pub fn are_ancestors(store: &ObjectStore, pairs: &[(String, String)]) -> Vec<Option<bool>> {
+/// The hexadecimal IDs between which a ref moves.
+#[derive(Debug, Clone, Deserialize)]
+pub struct CommitPair {
+    pub old: String,
+    pub new: String,
+}
+
+/// Writes a sequence, which the derived `Deserialize` also reads. Field names would count towards
+/// the size limit of a message to the pack checker.
+impl Serialize for CommitPair {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        (&self.old, &self.new).serialize(serializer)
+    }
+}
+
+/// Returns for each pair whether `old` is an ancestor of `new`, or `None` if git must decide. All
+/// pairs share one budget.
+pub fn are_ancestors(store: &ObjectStore, pairs: &[CommitPair]) -> Vec<Option<bool>> {
     // Most pushes have no pairs, and a reader allocates an inflater.
     if pairs.is_empty() {
         return Vec::new();
     }
     let mut reader = StoreReader::new(store);
-    pairs.iter().map(|(old, new)| is_ancestor(&mut reader, old, new).ok()).collect()
+    pairs.iter().map(|pair| is_ancestor(&mut reader, pair).ok()).collect()
 }
 
 /// Commit times only order the walk, so a wrong clock cannot change the result.
-fn is_ancestor(reader: &mut StoreReader<'_>, old: &str, new: &str) -> Result<bool, Declined> {
-    let old = parse_id(old.as_bytes(), reader.hash)?;
-    let new = parse_id(new.as_bytes(), reader.hash)?;
+fn is_ancestor(reader: &mut StoreReader<'_>, pair: &CommitPair) -> Result<bool, Declined> {
+    let old = parse_id(pair.old.as_bytes(), reader.hash)?;
+    let new = parse_id(pair.new.as_bytes(), reader.hash)?;
     let mut seen = HashSet::from([new]);
     // The unread commits, with the time of their child.
     let mut frontier = BinaryHeap::from([(0, new)]);

@@ -25,11 +25,11 @@ mod object;
 mod store;
 
 pub use accept::{MAX_PUSH_BYTES, Push, Update, accept};
-pub use ancestry::are_ancestors;
+pub use ancestry::{CommitPair, are_ancestors};
 pub use builder::{ObjectKind, PackBuilder};
 pub use file::{BlobMode, MAX_FILE_BYTES, SmallFile, read_file};
 pub use merge::{MAX_MERGE_BYTES, merge};
-pub use new_files::{FileFilter, TipChanges, find_new_files};
+pub use new_files::{FileFilter, TipChange, TipChanges, find_new_files};
 pub use store::{ObjectStore, peel};
 
 /// The hash function that names a repository's objects.

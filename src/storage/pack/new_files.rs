@@ -7,7 +7,7 @@ use std::collections::{HashMap, HashSet};
 
 use gix_hash::ObjectId;
 use gix_object::Kind;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, Serializer};
 
 use crate::object::{Commit, Mode, parse_id, parse_tree};
 use crate::store::StoreReader;
@@ -32,12 +32,27 @@ pub struct FileFilter<T> {
 /// How a push changes the tips of refs. All IDs are hexadecimal.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct TipChanges {
-    /// The old value, if any, and the new value of each ref.
-    pub updates: Vec<(Option<String>, String)>,
+    pub updates: Vec<TipChange>,
     /// The tip of the default branch before the push.
     pub head: Option<String>,
     /// The values of existing refs. A new ref that starts from one has that as its old tip.
     pub others: Vec<String>,
+}
+
+/// How a push changes one ref.
+#[derive(Debug, Clone, Deserialize)]
+pub struct TipChange {
+    /// `None` if the ref had no object as its value.
+    pub old: Option<String>,
+    pub new: String,
+}
+
+/// Writes a sequence, which the derived `Deserialize` also reads. Field names would count towards
+/// the size limit of a message to the pack checker.
+impl Serialize for TipChange {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        (&self.old, &self.new).serialize(serializer)
+    }
 }
 
 /// Returns the paths and contents of the files that are in the tree of a new tip, but in neither
@@ -53,7 +68,7 @@ pub fn find_new_files<T>(
     let mut confirmation = None;
     let others: HashSet<_> = changes.others.iter().filter_map(|tip| search.commit(tip)).collect();
     let mut found = Vec::new();
-    for (old, new) in &changes.updates {
+    for TipChange { old, new } in &changes.updates {
         let Some(tip) = search.root(new) else { continue };
         let old = old.clone().or_else(|| search.starting_point(new, &others));
         let bases = old.iter().chain(&changes.head);
@@ -82,7 +97,7 @@ pub fn find_new_files<T>(
 
 fn is_exempt(store: &ObjectStore, changes: &TipChanges, name: &[u8]) -> bool {
     let mut diff = TreeDiff::new(store);
-    changes.head.iter().chain(changes.updates.iter().map(|(_, new)| new)).any(|tip| {
+    changes.head.iter().chain(changes.updates.iter().map(|update| &update.new)).any(|tip| {
         let Some(tree) = diff.root(tip).and_then(|id| diff.reader.read(id).ok()) else {
             return false;
         };

@@ -11,7 +11,7 @@ use std::time::Duration;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use trued_model::wire::push::LfsPointer;
-use trued_pack::{BlobMode, HashKind, NewPack, Push, TipChanges};
+use trued_pack::{BlobMode, CommitPair, HashKind, NewPack, Push, TipChanges};
 
 const MAX_HEADER_BYTES: usize = 1 << 20;
 /// Exceeds the largest pack that [`trued_pack`] writes, with its index.
@@ -31,7 +31,7 @@ pub(super) enum Task {
     Accept {
         push: Push,
         /// As in [`Task::Ancestry`]. They do not affect whether the push is accepted.
-        pairs: Vec<(String, String)>,
+        pairs: Vec<CommitPair>,
         /// Set if the answer needs the new LFS pointers.
         tip_changes: Option<TipChanges>,
     },
@@ -51,7 +51,7 @@ pub(super) enum Task {
     Ancestry {
         /// The object directory of a staged push.
         staged: Option<PathBuf>,
-        pairs: Vec<(String, String)>,
+        pairs: Vec<CommitPair>,
     },
 }
 

@@ -1,7 +1,7 @@
 //! Which files of a push count as new.
 
 use super::*;
-use crate::{FileFilter, TipChanges, find_new_files};
+use crate::{FileFilter, TipChange, TipChanges, find_new_files};
 
 const FILTER: FileFilter<()> = FileFilter {
     sizes: 1..=100,
@@ -11,7 +11,7 @@ const FILTER: FileFilter<()> = FileFilter {
 
 fn found(repository: &Repository, old: Option<&str>, new: &str, head: Option<&str>) -> String {
     let changes = TipChanges {
-        updates: vec![(old.map(str::to_owned), new.to_owned())],
+        updates: vec![TipChange { old: old.map(str::to_owned), new: new.to_owned() }],
         head: head.map(str::to_owned),
         others: Vec::new(),
     };
@@ -60,7 +60,8 @@ fn each_ref_is_compared_with_the_tip_that_it_continues() {
     let side = repository.commit("side", &format!("from {main}\n{}", file("a", 1)));
     let renamed = repository.commit("side", &format!("from {side}\nR a b\n"));
     let found = |olds: &[Option<&String>]| {
-        let updates = olds.iter().map(|old| (old.cloned(), renamed.clone())).collect();
+        let updates =
+            olds.iter().map(|old| TipChange { old: old.cloned(), new: renamed.clone() }).collect();
         let changes = TipChanges { updates, head: Some(main.clone()), others: vec![side.clone()] };
         paths(&repository, &changes)
     };

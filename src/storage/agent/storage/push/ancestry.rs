@@ -10,6 +10,7 @@ use tokio::time::Instant;
 use trued_git::{GitOutput, UsageMeter};
 use trued_model::push::is_object_id;
 use trued_model::wire::push::{Ancestry, RefMove};
+use trued_pack::CommitPair;
 
 use super::staged::StagedObjects;
 use crate::disk;
@@ -24,8 +25,11 @@ const MOVES_PER_REQUEST: usize = 1_000;
 const MAX_OUTPUT_BYTES: usize = 1024;
 
 /// Returns the moves as the pack checker takes them.
-pub(super) fn pairs(moves: &[RefMove]) -> Vec<(String, String)> {
-    moves.iter().map(|change| (change.old.clone(), change.new.clone())).collect()
+pub(super) fn pairs(moves: &[RefMove]) -> Vec<CommitPair> {
+    moves
+        .iter()
+        .map(|change| CommitPair { old: change.old.clone(), new: change.new.clone() })
+        .collect()
 }
 
 /// Returns the ancestry of each move, in order. `answered` has the pack checker's answers if it

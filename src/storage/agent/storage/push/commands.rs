@@ -3,7 +3,7 @@
 use trued_git::refs::RefSnapshot;
 use trued_model::checksum::RefTarget;
 use trued_model::wire::push::RefCommand;
-use trued_pack::TipChanges;
+use trued_pack::{TipChange, TipChanges};
 
 /// Git checks a push that has more commands or moves than this.
 pub(super) const MAX_COMMANDS: usize = 1_000;
@@ -29,7 +29,7 @@ pub(super) fn tip_changes(
 ) -> TipChanges {
     let update = |command: &RefCommand| {
         let old = command.old.as_ref().and_then(object);
-        Some((old.map(str::to_owned), new_object(command)?.to_owned()))
+        Some(TipChange { old: old.map(str::to_owned), new: new_object(command)?.to_owned() })
     };
     let head = match &refs.head {
         RefTarget::Symbolic(branch) => refs.get(branch.as_ref()),

@@ -14,7 +14,7 @@ use trued_git::refs::RefSnapshot;
 use trued_model::ByteSize;
 use trued_model::checksum::RefTarget;
 use trued_model::wire::push::{IngestLimits, IngestRequest, LfsPointer, RefCommand, RefSelection};
-use trued_pack::{MAX_PUSH_BYTES, Push, Update};
+use trued_pack::{CommitPair, MAX_PUSH_BYTES, Push, Update};
 use trued_runtime::memory::{self, MemoryBudget};
 
 use super::ancestry;
@@ -86,7 +86,7 @@ pub(super) struct FastPath {
     space: Arc<SpaceTracker>,
     meter: Arc<UsageMeter>,
     commands: Vec<RefCommand>,
-    pairs: Vec<(String, String)>,
+    pairs: Vec<CommitPair>,
     finds_lfs_pointers: bool,
     limits: IngestLimits,
 }
