@@ -47,6 +47,7 @@ mod storage;
 mod store;
 #[cfg(test)]
 pub(crate) mod testing;
+mod transfer_pins;
 mod trusted_keys;
 mod upload_pack;
 

@@ -3,7 +3,7 @@
 //! A busy replica is never idle, so deletion waits only for readers that started before the new
 //! packs were installed. Later readers find every object in the new packs, as they do after `git
 //! repack -d`. Ref updates and deletion exclude each other. Transfers of whole files are protected
-//! by the leases in `storage::manifest`.
+//! by the leases in [`crate::transfer_pins`].
 
 use parking_lot::Mutex;
 use std::collections::HashMap;

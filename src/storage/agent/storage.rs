@@ -40,9 +40,7 @@ pub use self::fork::fork;
 pub use self::import::{import_finish, import_pack};
 pub use self::inspect::inspect;
 pub use self::lfs_pointers::find_lfs_pointers;
-#[cfg(test)]
-pub use self::manifest::PinOwner;
-pub use self::manifest::{is_pinned, open_file, pin, release_pin, release_stale_pins, renew_pins};
+pub use self::manifest::{open_file, pin};
 pub use self::prune::prune;
 pub(crate) use self::push::ObjectSizeCheck;
 pub use self::push::{

@@ -20,6 +20,7 @@ use crate::pins::PackPins;
 use crate::ref_cache::RefCache;
 use crate::shared_syncs::SharedSyncs;
 use crate::space::{Reservation, SpaceTracker};
+use crate::transfer_pins::TransferPins;
 use check_budget::CheckBudget;
 use check_queue::CheckQueue;
 use pack_counts::PackCounts;
@@ -71,6 +72,8 @@ pub struct ReplicaStore {
     pub(super) waiting_forks: WaitingForks,
     /// Pack pins of current readers.
     pub(super) pins: Arc<PackPins>,
+    /// Leases of the transfers that copy files from this agent.
+    pub(super) transfer_pins: TransferPins,
     /// Replicas that served reads and need their pack checksums verified.
     pub(super) pack_checks: CheckQueue,
     pub(super) check_budget: CheckBudget,
@@ -130,6 +133,7 @@ impl ReplicaStore {
             space,
             syncs: Arc::default(),
             pins: Arc::default(),
+            transfer_pins: TransferPins::default(),
             pack_checks: CheckQueue::default(),
             check_budget: CheckBudget::default(),
             checksums: FileChecksums::default(),

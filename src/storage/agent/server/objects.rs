@@ -126,7 +126,7 @@ pub(super) async fn release(
         );
         agent.store.inventory.flag(id);
     }
-    storage::release_pin(&agent.store, id, &pin_id)?;
+    agent.store.transfer_pins.release(id, &pin_id)?;
     Ok(NoContent)
 }
 
@@ -153,7 +153,7 @@ pub(super) async fn file(
     let expires_at = call.verified.grant.expires_at;
     let body = renewing_pin(body, expires_at, trued_runtime::clock::now, move |now| {
         // The file is open, so the download continues even if the pin is gone.
-        let _ = storage::renew_pins(&agent.store, id, now);
+        let _ = agent.store.transfer_pins.renew(id, now);
     });
 
     let headers = [
@@ -235,6 +235,7 @@ mod tests {
     use crate::layout::RootLayout;
     use crate::store::ReplicaStore;
     use crate::testing::{create_repository, credentials};
+    use crate::transfer_pins::PinOwner;
     use std::sync::atomic::{AtomicU32, Ordering};
     use trued_git::Git;
 
@@ -258,19 +259,19 @@ mod tests {
         let git = Git::find(root.path()).unwrap();
         let store =
             Arc::new(ReplicaStore::new(layout, git, &credentials("fleet", "alpha"), None).unwrap());
-        let until = storage::pin(&store, id, storage::PinOwner::Reader).await.unwrap().until;
+        let until = storage::pin(&store, id, PinOwner::Reader).await.unwrap().until;
         // Each chunk takes ten minutes.
         let clock = AtomicU32::new(0);
         let chunks = futures::stream::iter((0..6).map(|_| Ok::<_, std::io::Error>(vec![0_u8; 10])));
         let now = move || until - 15 * MINUTE + clock.fetch_add(10, Ordering::Relaxed) * MINUTE;
         let renewed = Arc::clone(&store);
         let body = renewing_pin(Body::from_stream(chunks), until + 30 * MINUTE, now, move |now| {
-            assert!(storage::renew_pins(&renewed, id, now).is_some(), "the pin expired");
+            assert!(renewed.transfer_pins.renew(id, now).is_some(), "the pin expired");
         });
         assert_eq!(axum::body::to_bytes(body, 100).await.unwrap().len(), 60);
         // The last renewal before the grant expired was 25 minutes after the first deadline.
-        assert!(storage::is_pinned(&store, id, until + 39 * MINUTE));
-        assert!(!storage::is_pinned(&store, id, until + 40 * MINUTE));
+        assert!(store.transfer_pins.is_pinned(id, until + 39 * MINUTE));
+        assert!(!store.transfer_pins.is_pinned(id, until + 40 * MINUTE));
     }
 
     #[test]

@@ -236,7 +236,7 @@ async fn lock_for_repack(
     let recorded = agent.epochs.recorded(id).await?;
     // A fenced epoch is stale even if no later push has arrived.
     let lowest_valid_push = recorded.pushed.max(recorded.push.saturating_add(1));
-    storage::release_stale_pins(&agent.store, id, recorded.repair, lowest_valid_push);
+    agent.store.transfer_pins.release_stale(id, recorded.repair, lowest_valid_push);
     Ok(guards)
 }
 

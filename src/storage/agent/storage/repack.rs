@@ -22,7 +22,7 @@ use super::objects::{self, GIT_TIMEOUT, GitContext, exit_error, lines, process_e
 use super::pack_moves::remove_multi_pack_index;
 use super::packs::{self, ObjectListing};
 use super::shared_files::{SharedFiles, diagnose_shared_files};
-use super::{commit_graph, derived, is_pinned, pack_moves, replica_dir, sanitize};
+use super::{commit_graph, derived, pack_moves, replica_dir, sanitize};
 use crate::base::pack_file;
 use crate::pins::DeletionGuard;
 use crate::store::shared_reads::Reuse;
@@ -519,7 +519,7 @@ impl<'a> Repacker<'a> {
         let deadline = Instant::now() + READER_WAIT_TIMEOUT;
         loop {
             if let Some(guard) = self.store.pins.delete(self.id).await
-                && !is_pinned(self.store, self.id, clock::now())
+                && !self.store.transfer_pins.is_pinned(self.id, clock::now())
             {
                 return Ok(Some(guard));
             }

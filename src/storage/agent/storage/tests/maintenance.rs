@@ -7,6 +7,7 @@ use super::support::{
 };
 use crate::storage;
 use crate::store::OperationContext;
+use crate::transfer_pins::PinOwner;
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
@@ -393,7 +394,7 @@ async fn old_packs_are_reported_until_a_repack_deletes_them_without_packing_agai
 #[tokio::test]
 async fn transfer_pin_prevents_deletion() {
     let (_origin, fileserver, _) = fragmented_replica().await;
-    let manifest = storage::pin(&fileserver.store, ID, storage::PinOwner::Reader).await.unwrap();
+    let manifest = storage::pin(&fileserver.store, ID, PinOwner::Reader).await.unwrap();
     let repacked = fileserver.repack().await;
     assert!(repacked.message.contains("readers are still using them"), "{}", repacked.message);
     for file in &manifest.files {
@@ -403,7 +404,7 @@ async fn transfer_pin_prevents_deletion() {
             file.path
         );
     }
-    storage::release_pin(&fileserver.store, ID, &manifest.pin).unwrap();
+    fileserver.store.transfer_pins.release(ID, &manifest.pin).unwrap();
     assert_eq!(fileserver.repack().await.pack_stats.packs, 2);
 }
 

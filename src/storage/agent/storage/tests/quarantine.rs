@@ -4,6 +4,7 @@
 use super::support::*;
 use crate::shared_syncs::while_stuck;
 use crate::storage;
+use crate::transfer_pins::PinOwner;
 use futures::FutureExt as _;
 use tokio_util::sync::CancellationToken;
 use trued_model::fleet::ObjectFormat::Sha1;
@@ -42,7 +43,7 @@ async fn quarantined_replica_is_intact_and_not_served() {
         storage::checksum(&target.store, ID).await.unwrap_err().code,
         storage::list_refs(&target.store, ID).await.unwrap_err().code,
         storage::directory(&target.store, ID).await.unwrap_err().code,
-        storage::pin(&target.store, ID, storage::PinOwner::Reader).await.unwrap_err().code,
+        storage::pin(&target.store, ID, PinOwner::Reader).await.unwrap_err().code,
     ];
     assert_eq!(codes, [RpcErrorCode::NotFound; 4]);
     let verified = storage::verify(&target.store, ID, &operation_context()).await.unwrap();

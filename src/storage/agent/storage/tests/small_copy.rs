@@ -61,7 +61,7 @@ async fn copies_deltas_tags_and_submodules_without_git() {
         git(&target.path(), &["fsck", "--full", "--strict"], b"");
         assert_eq!(target.scrub().await.problem, None);
         assert!(target.staging_is_empty());
-        assert!(!storage::is_pinned(&source.store, ID, trued_runtime::clock::now()));
+        assert!(!source.store.transfer_pins.is_pinned(ID, trued_runtime::clock::now()));
     }
 }
 

@@ -5,6 +5,7 @@ use crate::layout::RootLayout;
 use crate::storage;
 use crate::store::{OperationContext, ReplicaStore, SourceReplica};
 use crate::testing::{endpoint, tls_identity};
+use crate::transfer_pins::PinOwner;
 use axum::body::{Body, Bytes};
 use axum::extract::{Path as At, RawQuery, State};
 use axum::http::{HeaderMap, Response, StatusCode};
@@ -384,7 +385,7 @@ async fn pin(
     headers: HeaderMap,
 ) -> Result<axum::Json<Manifest>, (StatusCode, axum::Json<RpcError>)> {
     check_grant(&headers)?;
-    storage::pin(&state.store, RepositoryId(id), storage::PinOwner::Reader)
+    storage::pin(&state.store, RepositoryId(id), PinOwner::Reader)
         .await
         .map(axum::Json)
         .map_err(reject)
@@ -396,7 +397,7 @@ async fn release(
     headers: HeaderMap,
 ) -> HandlerResult {
     check_grant(&headers)?;
-    storage::release_pin(&state.store, RepositoryId(id), &pin_id).map_err(reject)?;
+    state.store.transfer_pins.release(RepositoryId(id), &pin_id).map_err(reject)?;
     Ok(Response::new(Body::empty()))
 }
 

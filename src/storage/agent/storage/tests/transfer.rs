@@ -9,6 +9,7 @@ use crate::storage::objects::{self, GitContext};
 use crate::storage::peer::PeerClient;
 use crate::store::{OperationContext, ReplicaStore};
 use crate::testing::{credentials, public_key};
+use crate::transfer_pins::PinOwner;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -175,7 +176,7 @@ async fn interrupt_transfer(
 }
 
 async fn bytes_to_copy(source: &TestFileserver) -> i64 {
-    let manifest = storage::pin(&source.store, ID, storage::PinOwner::Reader).await.unwrap();
+    let manifest = storage::pin(&source.store, ID, PinOwner::Reader).await.unwrap();
     manifest.files.iter().map(|file| file.bytes.as_i64()).sum()
 }
 
@@ -308,11 +309,11 @@ async fn serves_only_object_files_and_tracks_pins() {
     let (source, _) = pair(&Origin::new(Sha1)).await;
     let update = trued_runtime::clock::now();
     assert!(
-        !storage::is_pinned(&source.store, ID, update),
+        !source.store.transfer_pins.is_pinned(ID, update),
         "the transfer should have released its pin"
     );
-    let manifest = storage::pin(&source.store, ID, storage::PinOwner::Reader).await.unwrap();
-    assert!(storage::is_pinned(&source.store, ID, update));
+    let manifest = storage::pin(&source.store, ID, PinOwner::Reader).await.unwrap();
+    assert!(source.store.transfer_pins.is_pinned(ID, update));
     for file in &manifest.files {
         let (_, size) = storage::open_file(&source.store, ID, &file.path).await.unwrap();
         assert_eq!(ByteSize::new(size), file.bytes);
@@ -329,10 +330,10 @@ async fn serves_only_object_files_and_tracks_pins() {
         let error = storage::open_file(&source.store, ID, path).await.unwrap_err();
         assert_eq!(error.code, RpcErrorCode::NotFound, "{path}");
     }
-    storage::release_pin(&source.store, ID, &manifest.pin).unwrap();
-    assert!(!storage::is_pinned(&source.store, ID, update));
+    source.store.transfer_pins.release(ID, &manifest.pin).unwrap();
+    assert!(!source.store.transfer_pins.is_pinned(ID, update));
     assert_eq!(
-        storage::release_pin(&source.store, ID, &manifest.pin).unwrap_err().code,
+        source.store.transfer_pins.release(ID, &manifest.pin).unwrap_err().code,
         RpcErrorCode::NotFound
     );
 }
@@ -371,7 +372,7 @@ async fn resync_fails_before_fetch_on_full_disk() {
         "nothing should be fetched"
     );
     assert!(
-        !storage::is_pinned(&third.store, ID, trued_runtime::clock::now()),
+        !third.store.transfer_pins.is_pinned(ID, trued_runtime::clock::now()),
         "the source's pin should be released"
     );
     let spacious = store_with_capacity(ByteSize::gib(1));
