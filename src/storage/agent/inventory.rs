@@ -226,7 +226,7 @@ impl Inventory {
     }
 
     /// Records that the agent modified or verified this repository. See
-    /// [`super::store::ReplicaStore::record_write`].
+    /// [`super::replica_store::ReplicaStore::record_write`].
     pub(super) fn record_write(&self, id: RepositoryId) -> io::Result<i64> {
         let activity = self.inner.lock().activity.get(&id).copied().unwrap_or_default();
         if let Some(generation) = activity.verifying {

@@ -7,9 +7,9 @@ use tokio_util::sync::CancellationToken;
 use trued_model::id::RepositoryId;
 use trued_model::wire::RpcErrorCode;
 
+use crate::replica_store::OperationContext;
 use crate::state::AgentState;
 use crate::storage;
-use crate::store::OperationContext;
 
 /// Idle replicas that wait for a merge. The scan reports any others again.
 const MAX_QUEUED: usize = 1_000;

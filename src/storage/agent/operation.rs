@@ -3,7 +3,7 @@
 //! A client disconnect cancels the operation's token. The task is always awaited, so its resources,
 //! such as a repository's write lock, are released only after it has fully stopped.
 
-use super::store::OperationContext;
+use super::replica_store::OperationContext;
 use axum::body::{Body, Bytes};
 use axum::http::header;
 use axum::response::{IntoResponse, Response};

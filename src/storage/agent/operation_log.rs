@@ -33,8 +33,8 @@ use files::LogFiles;
 use minutes::RecentMinutes;
 
 use crate::pace::{ClientLoad, PERIOD};
+use crate::replica_store::ReplicaStore;
 use crate::space::SpaceTracker;
-use crate::store::ReplicaStore;
 
 /// Interval between writes to the files.
 const FLUSH_INTERVAL: Duration = Duration::from_millis(500);

@@ -60,7 +60,7 @@ pub use self::verify::verify;
 
 use crate::fetch_cache::Scope;
 use crate::ref_cache::RefSource;
-use crate::store::ReplicaStore;
+use crate::replica_store::ReplicaStore;
 use crate::{disk, identity};
 use std::path::PathBuf;
 use std::sync::Arc;

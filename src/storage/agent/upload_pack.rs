@@ -50,8 +50,8 @@ use crate::fetch_cache::{CacheKey, CacheLookup, CachedResponse, SpoolReader, Spo
 use crate::operation_log::{OperationLog, PendingOperation};
 use crate::pins::PackPin;
 use crate::ref_cache::RefSource;
-use crate::store::ReplicaStore;
-use crate::store::check_budget::GIT_COST;
+use crate::replica_store::ReplicaStore;
+use crate::replica_store::check_budget::GIT_COST;
 use body::RequestBody;
 use producer::{Producer, Progress};
 use query::PlannedQuery;

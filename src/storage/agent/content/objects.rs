@@ -40,7 +40,7 @@ use trued_runtime::memory::Account;
 
 use self::budget::Budget;
 use self::reader::ObjectReader;
-use crate::store::ReplicaStore;
+use crate::replica_store::ReplicaStore;
 
 /// Maximum length of a path, in bytes. Linux cannot check out a quarter of that.
 const MAX_PATH_LEN: usize = 16 << 10;

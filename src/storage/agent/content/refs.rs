@@ -20,8 +20,8 @@ use trued_runtime::memory::Account;
 use super::tag_order;
 use crate::disk;
 use crate::ref_cache::RefSource;
+use crate::replica_store::ReplicaStore;
 use crate::storage::ref_check;
-use crate::store::ReplicaStore;
 
 /// Maximum number of reads of the refs while `packed-refs` keeps being replaced.
 const MAX_TRIES: u32 = 3;

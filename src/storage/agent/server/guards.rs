@@ -11,8 +11,8 @@ use crate::auth::VerifiedGrant;
 use crate::fencing::WriteGuard;
 use crate::fetch_cache::{CacheWriteGuard, Scope};
 use crate::inventory::ActivityGuard;
+use crate::replica_store::SourceReplica;
 use crate::state::AgentState;
-use crate::store::SourceReplica;
 
 /// The guards held by a writer, in drop order.
 pub(super) struct WriterGuards {

@@ -233,7 +233,7 @@ fn parse_range(range_header: Option<&str>, size: u64) -> Option<Range<u64>> {
 mod tests {
     use super::*;
     use crate::layout::RootLayout;
-    use crate::store::ReplicaStore;
+    use crate::replica_store::ReplicaStore;
     use crate::testing::{create_repository, credentials};
     use crate::transfer_pins::PinOwner;
     use std::sync::atomic::{AtomicU32, Ordering};

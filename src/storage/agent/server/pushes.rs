@@ -25,8 +25,8 @@ use crate::fencing::PushPurpose;
 use crate::operation::{self, ProgressStream};
 use crate::push_sessions::ReceivingPush;
 use crate::push_sessions::record::PushRecord;
+use crate::replica_store::{OperationContext, ReplicaStore};
 use crate::state::AgentState;
-use crate::store::{OperationContext, ReplicaStore};
 use crate::{push, storage};
 
 /// The most commands whose refs are returned when a push begins.

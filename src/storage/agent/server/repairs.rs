@@ -29,8 +29,8 @@ use crate::inventory::fingerprint::is_permanent;
 use crate::inventory::{ActivityGuard, Fingerprint};
 use crate::operation::{self, ProgressStream};
 use crate::pace::Pace;
+use crate::replica_store::OperationContext;
 use crate::state::AgentState;
-use crate::store::OperationContext;
 use crate::{ballast, errors, storage};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

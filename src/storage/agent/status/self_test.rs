@@ -14,7 +14,7 @@ use trued_model::wire::RpcErrorCode;
 
 use crate::ballast;
 use crate::durable::{self, Durability};
-use crate::store::ReplicaStore;
+use crate::replica_store::ReplicaStore;
 
 /// Timeout of the self-test. A failure stops pushes to this fileserver, so it must allow for
 /// several syncs on a disk that is merely busy.

@@ -29,9 +29,9 @@ use super::{import, packs, ref_writer, replica_dir};
 use crate::base::{self, BaseCache, LinkedBase, TopUp};
 use crate::disk;
 use crate::errors::{bad_request, cancelled};
+use crate::replica_store::shared_reads::Reuse;
+use crate::replica_store::{OperationContext, ReplicaStore};
 use crate::space::Reservation;
-use crate::store::shared_reads::Reuse;
-use crate::store::{OperationContext, ReplicaStore};
 
 /// A smaller source is copied, because sharing would save less than it costs to track.
 const MIN_SHARED_BYTES: ByteSize = ByteSize::mib(1);

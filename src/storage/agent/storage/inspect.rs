@@ -2,7 +2,7 @@
 
 use super::objects::{self, GitContext};
 use super::replica_dir;
-use crate::store::ReplicaStore;
+use crate::replica_store::ReplicaStore;
 use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;

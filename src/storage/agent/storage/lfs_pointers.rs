@@ -2,7 +2,7 @@
 
 use super::replica_dir;
 use crate::disk;
-use crate::store::ReplicaStore;
+use crate::replica_store::ReplicaStore;
 use std::collections::BTreeSet;
 use trued_git::lfs::{Pointer, visit_pointers};
 use trued_git::refs::RefSnapshot;

@@ -2,7 +2,7 @@
 
 use super::{derived, packs, replica_dir};
 use crate::disk;
-use crate::store::ReplicaStore;
+use crate::replica_store::ReplicaStore;
 use crate::transfer_pins::{IssuedPin, PinOwner};
 use std::path::Path;
 use trued_model::id::RepositoryId;

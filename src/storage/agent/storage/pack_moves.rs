@@ -7,7 +7,7 @@
 use crate::disk;
 use crate::inventory::{ChangedFiles, Inventory};
 use crate::pack_files::stems_with_extension;
-use crate::store::ReplicaStore;
+use crate::replica_store::ReplicaStore;
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;

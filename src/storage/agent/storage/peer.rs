@@ -7,7 +7,7 @@ use super::manifest::is_listable;
 use crate::disk;
 use crate::errors::cancelled;
 use crate::peer_connector::PeerConnector;
-use crate::store::{ReplicaStore, SourceReplica};
+use crate::replica_store::{ReplicaStore, SourceReplica};
 use futures::{FutureExt as _, StreamExt as _, TryFutureExt as _};
 use reqwest::{Method, Response, StatusCode};
 use std::collections::HashSet;

@@ -4,7 +4,7 @@
 use super::repack;
 use crate::disk;
 use crate::layout::{INGEST_SUFFIX, RootLayout};
-use crate::store::{OperationContext, ReplicaStore};
+use crate::replica_store::{OperationContext, ReplicaStore};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fs, io};

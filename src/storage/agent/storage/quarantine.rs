@@ -23,7 +23,7 @@ use trued_runtime::shutdown::failpoint;
 
 use crate::durable::{self, Durability};
 use crate::layout::RootLayout;
-use crate::store::ReplicaStore;
+use crate::replica_store::ReplicaStore;
 use crate::{ballast, disk, errors, identity};
 
 /// Maximum number of entries in a page.

@@ -3,7 +3,7 @@
 use crate::disk::{self, contents_if_readable};
 use crate::durable::{self, Durability};
 use crate::layout::RootLayout;
-use crate::store::ReplicaStore;
+use crate::replica_store::ReplicaStore;
 use parking_lot::Mutex;
 use std::io;
 use std::path::{Path, PathBuf};

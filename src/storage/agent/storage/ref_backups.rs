@@ -11,7 +11,7 @@ use trued_model::wire::RpcError;
 use trued_runtime::clock;
 
 use crate::disk;
-use crate::store::ReplicaStore;
+use crate::replica_store::ReplicaStore;
 
 const MILLIS_PER_DAY: i64 = 24 * 60 * 60 * 1_000;
 /// Number of days for which ref backups are kept. Their objects expire at the same time.

@@ -16,8 +16,8 @@ use trued_model::wire::{RpcError, RpcErrorCode};
 
 use super::replica_dir;
 use crate::ref_cache::{RefSource, Reread};
-use crate::store::ReplicaStore;
-use crate::store::ref_checks::CommitPhase;
+use crate::replica_store::ReplicaStore;
+use crate::replica_store::ref_checks::CommitPhase;
 use crate::{disk, identity};
 
 /// Maximum number of reads of the refs, if a push updates them each time.

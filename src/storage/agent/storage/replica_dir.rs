@@ -5,7 +5,7 @@ use crate::disk::{self, contents_if_readable};
 use crate::identity;
 use crate::layout::RootLayout;
 use crate::ref_cache::RefSource;
-use crate::store::ReplicaStore;
+use crate::replica_store::ReplicaStore;
 use std::path::PathBuf;
 use trued_model::fleet::ObjectFormat;
 use trued_model::id::RepositoryId;

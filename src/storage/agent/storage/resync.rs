@@ -27,7 +27,7 @@ use super::ref_backups::back_up_refs;
 use super::ref_writer::RefDiff;
 use super::shared_files::{SharedFiles, diagnose_shared_files};
 use super::{derived, packs, quarantine, replicate, sanitize};
-use crate::store::{OperationContext, ReplicaStore, SourceReplica};
+use crate::replica_store::{OperationContext, ReplicaStore, SourceReplica};
 use crate::{disk, errors, identity};
 
 /// Maximum number of removed files that the summary names.

@@ -19,7 +19,7 @@ use super::replicate::{self, StagedReplica};
 use super::staging::StagingDir;
 use super::{packs, quarantine, ref_writer};
 use crate::bandwidth::BandwidthLimiter;
-use crate::store::{OperationContext, ReplicaStore, SourceReplica};
+use crate::replica_store::{OperationContext, ReplicaStore, SourceReplica};
 use crate::{disk, errors, file_checksums};
 use futures::FutureExt as _;
 use std::collections::BTreeMap;

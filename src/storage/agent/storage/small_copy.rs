@@ -33,7 +33,7 @@ use super::{derived, manifest, packs, ref_writer, replica_dir};
 use crate::bandwidth::BandwidthLimiter;
 use crate::layout::RootLayout;
 use crate::pace::TransferPermits;
-use crate::store::{OperationContext, ReplicaStore, SourceReplica};
+use crate::replica_store::{OperationContext, ReplicaStore, SourceReplica};
 use crate::{disk, errors};
 
 const MAX_FILES: usize = 256;

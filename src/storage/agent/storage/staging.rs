@@ -26,7 +26,7 @@ use trued_runtime::shutdown::failpoint;
 use super::{packs, sanitize};
 use crate::errors::exists_error;
 use crate::layout::RootLayout;
-use crate::store::ReplicaStore;
+use crate::replica_store::ReplicaStore;
 use crate::{disk, durable, identity};
 
 /// A staging directory. Removed on drop unless it was installed or is kept for resumption.

@@ -7,7 +7,7 @@
 use super::objects::{self, GitContext};
 use super::shared_files::{SharedFiles, diagnose_shared_files};
 use super::{derived, foreign_packs, packs, replica_dir, sanitize};
-use crate::store::{OperationContext, ReplicaStore};
+use crate::replica_store::{OperationContext, ReplicaStore};
 use crate::{disk, identity};
 use trued_git::refs::RefSnapshot;
 use trued_model::ByteSize;

@@ -7,7 +7,7 @@ use trued_git::GitCommand;
 use trued_model::wire::read::{CloneFilter, ReadService};
 
 use super::{Exchange, ReadOptions};
-use crate::store::ReplicaStore;
+use crate::replica_store::ReplicaStore;
 
 pub(super) fn build_command(
     store: &ReplicaStore,

@@ -5,9 +5,9 @@
 //! repair slot.
 
 use super::EXIT_TIMEOUT;
+use crate::replica_store::ReplicaStore;
+use crate::replica_store::check_budget::{Check, GIT_COST};
 use crate::storage;
-use crate::store::ReplicaStore;
-use crate::store::check_budget::{Check, GIT_COST};
 use parking_lot::Mutex;
 use std::collections::HashSet;
 use std::sync::Arc;

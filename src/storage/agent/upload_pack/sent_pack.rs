@@ -13,9 +13,9 @@ use trued_model::wire::read::{FailureKind, GitFailure};
 
 use super::ParsedRead;
 use crate::fetch_cache::SpoolItem;
+use crate::replica_store::ReplicaStore;
+use crate::replica_store::check_queue::PackResponse;
 use crate::storage::ObjectSizeCheck;
-use crate::store::ReplicaStore;
-use crate::store::check_queue::PackResponse;
 
 /// An inspection ends once it has inflated this multiple of the response, plus [`FREE_BYTES`].
 /// Otherwise it could cost a thousand times as much as sending the pack.

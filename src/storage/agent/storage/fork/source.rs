@@ -16,11 +16,11 @@ use trued_model::wire::{RpcError, RpcErrorCode};
 use trued_pack::connectivity::PeeledTags;
 
 use crate::pins::PackPin;
+use crate::replica_store::{OperationContext, ReplicaStore};
 use crate::storage::commit_graph::{self, FILTER_TIMEOUT};
 use crate::storage::objects::{GitContext, exit_error, lines};
 use crate::storage::repack::PACK_SETTINGS;
 use crate::storage::staging::StagingDir;
-use crate::store::{OperationContext, ReplicaStore};
 use crate::{base, disk};
 
 /// Exceeds a line of output for one line of input.

@@ -14,8 +14,8 @@ use trued_pack::CommitPair;
 
 use super::staged::StagedObjects;
 use crate::disk;
+use crate::replica_store::{OperationContext, ReplicaStore};
 use crate::storage::objects;
-use crate::store::{OperationContext, ReplicaStore};
 
 /// Time for all moves of one push. Those that remain are unknown.
 const TIME_LIMIT: Duration = Duration::from_mins(1);

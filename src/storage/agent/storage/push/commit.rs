@@ -27,9 +27,9 @@ use super::prepare::{PreparedPush, RecoveryRecord};
 use super::transaction::{self, RefTransaction, RefUpdateTarget};
 use crate::fetch_cache::Scope;
 use crate::inventory::ChangedFiles;
+use crate::replica_store::ReplicaStore;
 use crate::storage::objects::{self, GitContext};
 use crate::storage::{packs, replica_dir};
-use crate::store::ReplicaStore;
 use crate::{disk, identity};
 
 impl PreparedPush {

@@ -22,9 +22,9 @@ use super::commands::{MAX_COMMANDS, is_branch, new_object, tip_changes};
 use crate::disk;
 use crate::pack_checker::{AcceptedPush, PackChecker, PushQuestions};
 use crate::ref_cache::{RefCache, RefSource, Reread};
+use crate::replica_store::{OperationContext, ReplicaStore};
 use crate::space::{Reservation, SpaceTracker};
 use crate::storage::packs;
-use crate::store::{OperationContext, ReplicaStore};
 
 /// Maximum number of other branches whose tips the checker receives as known to be connected.
 const MAX_OTHER_TIPS: usize = 64;

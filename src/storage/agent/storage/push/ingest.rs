@@ -29,8 +29,8 @@ use super::fast_path::{FastPath, PackStart, StagedPack};
 use super::staged::{CheckedValues, StagedObjects, upload_error};
 use super::{ancestry, connectivity};
 use crate::ref_cache::RefSource;
+use crate::replica_store::{OperationContext, ReplicaStore};
 use crate::storage::replica_dir;
-use crate::store::{OperationContext, ReplicaStore};
 use crate::{ballast, disk, errors};
 
 /// Receives an optional pack and checks the connectivity of each command, and the ancestry of the

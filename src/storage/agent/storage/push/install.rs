@@ -16,8 +16,8 @@ use super::commands::{is_branch, new_object};
 use super::staged::StagedObjects;
 use super::{connectivity, rejected};
 use crate::pins::PackPin;
+use crate::replica_store::ReplicaStore;
 use crate::storage::{pack_moves, replica_dir};
-use crate::store::ReplicaStore;
 use crate::{disk, errors};
 
 /// Checks the values that no upload has checked for their ref, or whose objects a repack or a new

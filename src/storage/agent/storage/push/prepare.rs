@@ -26,9 +26,9 @@ use super::staged::StagedObjects;
 use super::transaction::{self, RefTransaction, RefUpdateTarget};
 use crate::layout::RootLayout;
 use crate::ref_cache::LockedRefs;
+use crate::replica_store::ReplicaStore;
 use crate::space::Reservation;
 use crate::storage::replica_dir::{self, OpenReplica};
-use crate::store::ReplicaStore;
 use crate::{disk, errors};
 
 /// A commit reports the pack statistics if its base version is a multiple of this number, or if its

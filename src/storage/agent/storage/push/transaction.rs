@@ -28,9 +28,9 @@ use trued_runtime::shutdown::failpoint;
 use super::rejected;
 use crate::disk::{self, is_absent};
 use crate::inventory::Inventory;
+use crate::replica_store::ReplicaStore;
 use crate::storage::replica_dir::OpenReplica;
 use crate::storage::sanitize;
-use crate::store::ReplicaStore;
 
 /// Above this many written refs, the file system is synced once instead of each file. On a slow
 /// disk, 10,000 files took half a minute and one `syncfs` took under a second. Smaller pushes avoid

@@ -12,7 +12,7 @@
 
 use super::{Repacker, derived, disk, pack_moves, packs, replica_dir};
 use crate::pack_files;
-use crate::store::{OperationContext, ReplicaStore};
+use crate::replica_store::{OperationContext, ReplicaStore};
 use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::os::unix::fs::MetadataExt as _;

@@ -13,7 +13,7 @@ use super::super::shared_files::link_intact_base;
 use super::super::staging::StagingDir;
 use super::{ReplicaTransfer, Transfers, is_resumable};
 use crate::base::{self, LinkedBase};
-use crate::store::shared_reads::Reuse;
+use crate::replica_store::shared_reads::Reuse;
 use crate::{disk, errors};
 use std::path::Path;
 use std::sync::Arc;

@@ -8,11 +8,11 @@ use trued_model::id::RepositoryId;
 use trued_model::wire::{PackResponse, RpcError, RpcErrorCode};
 
 use crate::disk;
+use crate::replica_store::{OperationContext, ReplicaStore};
 use crate::storage::objects::{self, GitContext};
 use crate::storage::repack::PACK_SETTINGS;
 use crate::storage::staging::StagingDir;
 use crate::storage::{import, packs};
-use crate::store::{OperationContext, ReplicaStore};
 
 /// The ending makes garbage collection keep the directory between requests, as for a transfer.
 const STAGING_SUFFIX: &str = "backup-copy";

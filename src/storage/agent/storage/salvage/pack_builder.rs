@@ -6,7 +6,7 @@
 //! copied without decompressing them. A delta is written only after its base, which may come from
 //! any replica. The result therefore has no missing bases or cycles.
 
-use crate::store::OperationContext;
+use crate::replica_store::OperationContext;
 use flate2::{Compression, CrcReader, read::ZlibDecoder, write::ZlibEncoder};
 use std::collections::{HashMap, HashSet};
 use std::fs::File;

@@ -5,8 +5,8 @@ use super::support::{
     ID, Origin, TestFileserver, assert_connected, git, operation_context, pair, ref_snapshot,
     try_git,
 };
+use crate::replica_store::OperationContext;
 use crate::storage;
-use crate::store::OperationContext;
 use crate::transfer_pins::PinOwner;
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;

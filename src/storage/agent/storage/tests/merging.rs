@@ -2,8 +2,8 @@
 //! not flag a replica.
 
 use super::support::{ID, Origin, TestFileserver, git, operation_context};
+use crate::replica_store::OperationContext;
 use crate::storage;
-use crate::store::OperationContext;
 use crate::testing::{add_small_packs, pack_files};
 use crate::transfer_pins::PinOwner;
 use std::fs;
@@ -33,7 +33,7 @@ async fn merge_is_skipped_at_the_concurrency_limit() {
     let fileserver = replica().await;
     let store = &fileserver.store;
     fragment(&fileserver).await;
-    let running = store.merge_permits.try_acquire_many(crate::store::MAX_MERGES).unwrap();
+    let running = store.merge_permits.try_acquire_many(crate::replica_store::MAX_MERGES).unwrap();
     merge(&fileserver).await.unwrap();
     assert!(storage::has_too_many_packs(store, ID).await.unwrap());
     drop(running);

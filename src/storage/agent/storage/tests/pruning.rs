@@ -3,8 +3,8 @@
 use super::support::{
     ID, Origin, TestFileserver, assert_connected, git, operation_context, pair, try_git,
 };
+use crate::replica_store::OperationContext;
 use crate::storage;
-use crate::store::OperationContext;
 use std::fs;
 use std::path::Path;
 use std::sync::{Arc, Mutex};

@@ -2,8 +2,8 @@
 //! directly from the storage functions.
 
 use crate::layout::RootLayout;
+use crate::replica_store::{OperationContext, ReplicaStore, SourceReplica};
 use crate::storage;
-use crate::store::{OperationContext, ReplicaStore, SourceReplica};
 use crate::testing::{endpoint, tls_identity};
 use crate::transfer_pins::PinOwner;
 use axum::body::{Body, Bytes};

@@ -4,10 +4,10 @@ use super::support::{
     ID, Origin, TestFileserver, assert_connected, git, identity, operation_context, pair,
     ref_snapshot, try_git,
 };
+use crate::replica_store::{OperationContext, ReplicaStore};
 use crate::storage;
 use crate::storage::objects::{self, GitContext};
 use crate::storage::peer::PeerClient;
-use crate::store::{OperationContext, ReplicaStore};
 use crate::testing::{credentials, public_key};
 use crate::transfer_pins::PinOwner;
 use std::sync::Arc;
