@@ -10,8 +10,8 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 use crate::ByteSize;
-use crate::fleet::ObjectFormat;
 use crate::id::RepositoryId;
+use crate::object_format::ObjectFormat;
 
 /// The most tips that a base has.
 pub const MAX_TIPS: usize = 1_000;

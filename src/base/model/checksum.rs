@@ -6,7 +6,7 @@
 //! client cannot search for collisions. Users see only a hash of the sum
 //! ([`Checksum::display_hash`]). Test vectors are in `docs/reference/checksum.md`.
 
-use crate::fleet::ObjectFormat;
+use crate::object_format::ObjectFormat;
 use serde::{Deserialize, Serialize};
 
 /// The fleet's secret key for ref checksums, with its ID.

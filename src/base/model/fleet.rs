@@ -10,6 +10,8 @@ use crate::{ByteSize, Millis, Timestamp, keyword_enum};
 use serde::{Deserialize, Serialize};
 use sqlx::FromRow;
 
+pub use crate::object_format::ObjectFormat;
+
 keyword_enum!(
     /// The desired state of a fileserver. Set only by operators.
     Intent, "intent" {
@@ -79,16 +81,6 @@ keyword_enum!(
     }
 );
 
-keyword_enum!(
-    /// The hash algorithm of a repository's object IDs.
-    ObjectFormat, "object format" {
-        /// 20 bytes; Git's default.
-        Sha1 = "sha1",
-        /// 32 bytes.
-        Sha256 = "sha256",
-    }
-);
-
 /// Maximum replication factor that the database stores.
 pub const MAX_REPLICATION_FACTOR: u32 = 64;
 
@@ -107,16 +99,6 @@ pub fn is_repository_name(name: &str) -> bool {
 
 /// The start of the URLs of the content API. Repositories that already have such a name keep it.
 pub const RESERVED_NAME_PREFIX: &str = "api/";
-
-impl ObjectFormat {
-    /// Returns the length of an object ID in hexadecimal digits.
-    pub const fn hex_len(self) -> usize {
-        match self {
-            Self::Sha1 => 40,
-            Self::Sha256 => 64,
-        }
-    }
-}
 
 /// Returns the write quorum for a voter count: a strict majority.
 pub const fn quorum(voter_count: u32) -> u32 {

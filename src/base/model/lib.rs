@@ -32,6 +32,7 @@ pub mod keyword;
 pub mod labels;
 pub mod lfs;
 pub mod mirror;
+mod object_format;
 pub mod operator;
 pub mod permissions;
 pub mod placement;

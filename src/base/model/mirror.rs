@@ -186,7 +186,7 @@ fn conflicting_branch<'a>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fleet::ObjectFormat;
+    use crate::object_format::ObjectFormat;
     use crate::push::{CommandDecision, CommandRules, decide};
     use proptest::prelude::*;
 

@@ -8,9 +8,10 @@ use std::sync::Arc;
 use crate::ByteSize;
 use crate::attempt::Plan;
 use crate::finding::{Deferral, Subject};
-use crate::fleet::{Fileserver, ObjectFormat};
+use crate::fleet::Fileserver;
 use crate::id::{FileserverId, RepositoryId};
 use crate::labels::Labels;
+use crate::object_format::ObjectFormat;
 use crate::step::ShiftKind;
 
 /// A repository that is about to be created.

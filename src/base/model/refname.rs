@@ -2,7 +2,7 @@
 //! limits what a name may cost.
 
 use crate::ByteSize;
-use crate::fleet::ObjectFormat;
+use crate::object_format::ObjectFormat;
 
 /// Maximum length of a ref name in bytes. A loose ref is a file, so git is limited by `PATH_MAX`.
 pub const MAX_REF_NAME_BYTES: usize = 4_096;

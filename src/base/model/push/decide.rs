@@ -12,7 +12,7 @@ use std::fmt;
 use super::listing::{RefListing, is_object_id};
 use super::{HEAD, has_path_conflict};
 use crate::checksum::RefTarget;
-use crate::fleet::ObjectFormat;
+use crate::object_format::ObjectFormat;
 use crate::refname;
 use crate::wire::push::{RefCommand, RefName};
 

@@ -2,7 +2,7 @@
 
 use super::HEAD;
 use crate::checksum::{Checksum, ChecksumBuilder, ChecksumKey, RefTarget};
-use crate::fleet::ObjectFormat;
+use crate::object_format::ObjectFormat;
 use crate::refname;
 use crate::wire::push::{RefCommand, RefName};
 use std::collections::BTreeMap;

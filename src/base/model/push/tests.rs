@@ -6,7 +6,7 @@ mod voting;
 
 use super::*;
 use crate::checksum::RefTarget;
-use crate::fleet::ObjectFormat;
+use crate::object_format::ObjectFormat;
 
 pub(super) fn key() -> ChecksumKey {
     ChecksumKey { id: 1, secret: [7; 32] }

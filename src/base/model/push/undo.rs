@@ -1,7 +1,7 @@
 //! Plans the ref updates that revert a committed push.
 
 use super::{CommandDecision, CommandRules, RefListing, RefUpdateError, RejectReason, decide};
-use crate::fleet::ObjectFormat;
+use crate::object_format::ObjectFormat;
 use crate::wire::push::{RefCommand, RefName};
 
 /// Days for which both the push log and unreachable objects are kept. An undo needs both.

@@ -9,7 +9,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::push::RefName;
-use crate::fleet::ObjectFormat;
+use crate::object_format::ObjectFormat;
 use crate::{ByteSize, Timestamp};
 
 /// Maximum size of a query, in bytes.

@@ -6,8 +6,8 @@ use serde::{Deserialize, Serialize};
 use super::PackStats;
 use crate::base::BaseSpec;
 use crate::checksum::Checksum;
-use crate::fleet::ObjectFormat;
 use crate::id::RepositoryId;
+use crate::object_format::ObjectFormat;
 use crate::{ByteSize, Timestamp};
 
 /// Metadata stored next to a replica. Sufficient to rebuild the database from the disks.

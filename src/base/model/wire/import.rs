@@ -81,8 +81,8 @@ pub(super) mod base64_text {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fleet::ObjectFormat;
     use crate::id::RepositoryId;
+    use crate::object_format::ObjectFormat;
 
     #[test]
     fn chunks_are_bounded_and_form_the_request() {

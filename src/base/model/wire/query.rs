@@ -6,8 +6,8 @@ use serde::Deserialize;
 use super::read::ReadService;
 use super::route::{Payload, Request};
 use crate::Timestamp;
-use crate::fleet::ObjectFormat;
 use crate::id::RepositoryId;
+use crate::object_format::ObjectFormat;
 
 /// Entries per page of the inventory or the quarantine, unless the query sets a limit.
 const DEFAULT_PAGE_SIZE: usize = 1_000;

@@ -2,8 +2,9 @@
 
 use super::super::*;
 use super::{key, listing};
-use crate::fleet::{Intent, ObjectFormat, ReplicaState};
+use crate::fleet::{Intent, ReplicaState};
 use crate::id::{FileserverId, RackId};
+use crate::object_format::ObjectFormat;
 use crate::wire::push::Vote;
 use proptest::prelude::*;
 
