@@ -12,9 +12,6 @@ use crate::labels::Labels;
 use crate::recovery_key::Sealed;
 use crate::revision::DefinitionFiles;
 
-/// Fits the largest revision and the most branch rules, after escaping.
-pub const MAX_DESCRIPTION_BYTES: usize = 16 << 20;
-
 /// Number of versions that a [`Lineage`] lists one by one.
 const MAX_LISTED_VERSIONS: usize = 100;
 

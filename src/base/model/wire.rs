@@ -40,7 +40,7 @@ pub use copy::{
     CopyResponse, Manifest, ManifestBase, ManifestFile, ReplicaIdentity, ReplicateRequest,
     ResyncRequest, SalvageRequest,
 };
-pub use description::{DescriptionUpdate, description_digest};
+pub use description::{DescriptionUpdate, MAX_DESCRIPTION_BYTES, description_digest};
 pub use error::{RpcError, RpcErrorCode};
 pub use fork::{ForkRequest, ForkResponse};
 pub use import::{ImportRequest, ImportResponse, PackResponse};

@@ -7,8 +7,7 @@ use parking_lot::Mutex;
 use std::fs::File;
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
-use trued_model::fleet_description::MAX_DESCRIPTION_BYTES;
-use trued_model::wire::{DescriptionUpdate, description_digest};
+use trued_model::wire::{DescriptionUpdate, MAX_DESCRIPTION_BYTES, description_digest};
 use trued_runtime::telemetry::with_causes;
 
 /// What older roots have in place of a description.

@@ -1,7 +1,7 @@
 //! Where a store keeps a fleet's description. The text carries its own signature.
 
 use trued_model::ByteSize;
-use trued_model::fleet_description::MAX_DESCRIPTION_BYTES;
+use trued_model::wire::MAX_DESCRIPTION_BYTES;
 use trued_object_store::{Store, StoreError};
 
 use crate::BackupError;

@@ -2,6 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
+/// Fits the largest revision and the most branch rules, after escaping.
+pub const MAX_DESCRIPTION_BYTES: usize = 16 << 20;
+
 /// Replaces the copy that the controller has read and found outdated.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DescriptionUpdate {

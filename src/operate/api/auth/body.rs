@@ -10,7 +10,7 @@ use crate::error::ApiError;
 use axum::body::{Body, Bytes};
 use axum::extract::{DefaultBodyLimit, Request};
 use bytes::BytesMut;
-use trued_model::fleet_description::MAX_DESCRIPTION_BYTES;
+use trued_model::wire::MAX_DESCRIPTION_BYTES;
 use trued_runtime::body::BodyDeadline;
 use trued_runtime::memory::Reservation;
 
