@@ -235,7 +235,7 @@ fn agent_responses() {
     fuzz("pages", &[], |input| {
         serde_json::from_slice::<trued_model::wire::InventoryPage>(input).is_ok()
             || serde_json::from_slice::<trued_model::wire::AgentStatus>(input).is_ok()
-            || serde_json::from_slice::<trued_model::contents::ContentsPage>(input).is_ok()
+            || serde_json::from_slice::<trued_model::wire::ContentsPage>(input).is_ok()
             || trued_model::push::RefListing::parse(input, ObjectFormat::Sha1).is_ok()
     });
 }

@@ -12,7 +12,6 @@ pub mod checksum;
 pub mod circuit_breaker;
 pub mod client;
 pub mod clock_state;
-pub mod contents;
 pub mod cron;
 pub mod debug_rule;
 pub mod event;

@@ -34,6 +34,7 @@ mod maintenance;
 mod progress;
 mod removal;
 mod status;
+mod stored_replicas;
 mod trust;
 
 pub use copy::{
@@ -54,4 +55,5 @@ pub use removal::{
     PurgeRequest, PurgeResponse, PurgeTarget, QuarantineRequest, QuarantineResponse,
 };
 pub use status::{AgentStatus, ReadinessReport};
+pub use stored_replicas::{ContentsPage, EpochsResponse, RemovalMarker, StoredReplica};
 pub use trust::{KeyList, SignedKeyList, TrustedComponents};

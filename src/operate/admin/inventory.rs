@@ -22,11 +22,10 @@ use std::time::Duration;
 use trued_db::Database;
 use trued_db::engine::schema::SchemaState;
 use trued_db::topology::{drains, fileservers};
-use trued_model::contents::{ContentsPage, StoredReplica};
 use trued_model::grant::{Credentials, Endpoint};
 use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::wire::query::ContentsQuery;
-use trued_model::wire::{RpcErrorCode, calls, scope};
+use trued_model::wire::{ContentsPage, RpcErrorCode, StoredReplica, calls, scope};
 use trued_rpc::{AgentClient, CallError};
 
 /// The actor in the audit log.

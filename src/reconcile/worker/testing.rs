@@ -24,7 +24,6 @@ use trued_db::{Database, Engine};
 use trued_goals::SqlEngine;
 use trued_model::attempt::Plan;
 use trued_model::checksum::Checksum;
-use trued_model::contents::EpochsResponse;
 use trued_model::finding::{Finding, PlanHints, PriorityClass, Subject, Violation};
 use trued_model::fleet::{Replica, Repository};
 use trued_model::grant::Role;
@@ -32,8 +31,8 @@ use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::rng::Rng;
 use trued_model::step::Step;
 use trued_model::wire::{
-    ChecksumResponse, CopyResponse, OperationProgress, PackStats, RepackResponse, RpcErrorCode,
-    StreamMessage,
+    ChecksumResponse, CopyResponse, EpochsResponse, OperationProgress, PackStats, RepackResponse,
+    RpcErrorCode, StreamMessage,
 };
 use trued_model::{ByteSize, Millis};
 use trued_notify::AttemptNotifier;

@@ -23,7 +23,6 @@ use trued_db::serving::pushes::{self, OpenOutcome, OpenPush, OpenPushRequest, Pu
 use trued_db::storage::repositories;
 use trued_model::ByteSize;
 use trued_model::checksum::{Checksum, ChecksumKey, RefTarget};
-use trued_model::contents::EpochsResponse;
 use trued_model::fleet::{ObjectFormat, Repository};
 use trued_model::grant::{Grant, Role};
 use trued_model::id::{FileserverId, RepositoryId};
@@ -33,7 +32,7 @@ use trued_model::wire::push::{
     IngestResponse, IngestResult, IngestSizes, PrepareRequest, RefCommand, RefMove, RefName,
     RefSelection, SelectedRefs, Vote,
 };
-use trued_model::wire::{OperationProgress, RpcError, RpcErrorCode, StreamMessage};
+use trued_model::wire::{EpochsResponse, OperationProgress, RpcError, RpcErrorCode, StreamMessage};
 use trued_model::write_gate::Permit;
 use trued_rpc::AgentClient;
 

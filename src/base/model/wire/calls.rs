@@ -14,14 +14,13 @@ use super::read::{FailureReport, InspectRequest, InspectResponse, RefState};
 use super::route::Method::{Delete, Get, Post, Put};
 use super::route::{Call, Empty, Progress, Raw, Route};
 use super::{
-    AgentStatus, ChecksumRequest, ChecksumResponse, CopyResponse, DescriptionUpdate, ForkRequest,
-    ForkResponse, ImportRequest, ImportResponse, InventoryPage, MAX_DESCRIPTION_BYTES, Manifest,
-    PackResponse, PruneRequest, PruneResponse, PurgeRequest, PurgeResponse, QuarantinePage,
-    QuarantineRequest, QuarantineResponse, ReadinessReport, RepackResponse, ReplicaIdentity,
-    ReplicateRequest, ResyncRequest, SalvageRequest, ScrubRequest, SignedKeyList,
-    TrustedComponents, VerifyResponse, scope,
+    AgentStatus, ChecksumRequest, ChecksumResponse, ContentsPage, CopyResponse, DescriptionUpdate,
+    EpochsResponse, ForkRequest, ForkResponse, ImportRequest, ImportResponse, InventoryPage,
+    MAX_DESCRIPTION_BYTES, Manifest, PackResponse, PruneRequest, PruneResponse, PurgeRequest,
+    PurgeResponse, QuarantinePage, QuarantineRequest, QuarantineResponse, ReadinessReport,
+    RepackResponse, ReplicaIdentity, ReplicateRequest, ResyncRequest, SalvageRequest, ScrubRequest,
+    SignedKeyList, TrustedComponents, VerifyResponse, scope,
 };
-use crate::contents::{ContentsPage, EpochsResponse};
 use crate::grant::{Action, Endpoint};
 use crate::id::RepositoryId;
 use crate::record::{PutRecordsResponse, SignedRecord};

@@ -23,13 +23,12 @@ use trued_db::storage::repositories::{self, Import};
 use trued_db::topology::{drains, fileservers};
 use trued_model::audit::AuditAction;
 use trued_model::checksum::Checksum;
-use trued_model::contents::StoredReplica;
 use trued_model::fleet::{Fileserver, Intent, quorum};
 use trued_model::humanize::format_count;
 use trued_model::id::RepositoryId;
 use trued_model::operator::Operator;
 use trued_model::wire::query::ContentsQuery;
-use trued_model::wire::{calls, scope};
+use trued_model::wire::{StoredReplica, calls, scope};
 use trued_model::write_gate::Write;
 use trued_replication::creation::fork::ForkAdoption;
 

@@ -226,9 +226,9 @@ fn rank_by_frequency<T: Ord + Clone>(values: impl Iterator<Item = T>) -> Vec<T> 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use trued_model::contents::{EpochsResponse, RemovalMarker, StoredReplica};
     use trued_model::fleet::ObjectFormat;
     use trued_model::id::FileserverId;
+    use trued_model::wire::{EpochsResponse, RemovalMarker, StoredReplica};
     use trued_model::{ByteSize, Timestamp};
 
     const ID: RepositoryId = RepositoryId(9);

@@ -130,8 +130,7 @@ mod tests {
     use super::super::records::FoundRecord;
     use super::*;
     use trued_model::checksum::Checksum;
-    use trued_model::contents::{EpochsResponse, StoredReplica};
-    use trued_model::wire::ReplicaIdentity;
+    use trued_model::wire::{EpochsResponse, ReplicaIdentity, StoredReplica};
     use trued_model::{ByteSize, Timestamp};
     use trued_planner::testing::{authoritative_checksum, repository};
 

@@ -7,10 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use trued_api_types::{InventoryDifference, InventoryVerifyReport, VerifyInventoryRequest};
 use trued_db::Database;
 use trued_db::storage::{inventory, records, repositories};
-use trued_model::contents::StoredReplica;
 use trued_model::fleet::{Replica, ReplicaState, Repository};
 use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::record::RecordLineage;
+use trued_model::wire::StoredReplica;
 use trued_rpc::AgentClient;
 
 /// Maximum number of differences in the report.
@@ -239,8 +239,7 @@ mod tests {
     use super::*;
     use trued_model::ByteSize;
     use trued_model::checksum::Checksum;
-    use trued_model::contents::EpochsResponse;
-    use trued_model::wire::ReplicaIdentity;
+    use trued_model::wire::{EpochsResponse, ReplicaIdentity};
     use trued_planner::testing::{authoritative_checksum, repository};
 
     fn on_disk(version: i64, checksum: Option<Checksum>) -> StoredReplica {

@@ -12,14 +12,15 @@ use std::sync::OnceLock;
 use std::time::Duration;
 use trued_db::storage::{prunes, records, repositories};
 use trued_model::attempt::Attempt;
-use trued_model::contents::StoredReplica;
 use trued_model::finding::PriorityClass;
 use trued_model::fleet::ReplicaState;
 use trued_model::grant::Endpoint;
 use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::step::Step;
 use trued_model::wire::query::ContentsQuery;
-use trued_model::wire::{ChecksumRequest, ChecksumResponse, ReplicaIdentity, calls, scope};
+use trued_model::wire::{
+    ChecksumRequest, ChecksumResponse, ReplicaIdentity, StoredReplica, calls, scope,
+};
 use trued_revisions::Definitions;
 use trued_rpc::{AgentClient, CallControl, CallError};
 

@@ -6,11 +6,13 @@ use axum::http::HeaderMap;
 use std::collections::BTreeMap;
 use trued_db::storage::inventory::{InventoryDiff, record};
 use trued_model::ByteSize;
-use trued_model::contents::{ContentsPage, EpochsResponse, StoredReplica};
 use trued_model::fleet::ObjectFormat;
 use trued_model::id::RepositoryId;
 use trued_model::record::RecordLineage;
-use trued_model::wire::{InventoryPage, PackStats, ReplicaIdentity, VerifyResponse};
+use trued_model::wire::{
+    ContentsPage, EpochsResponse, InventoryPage, PackStats, ReplicaIdentity, StoredReplica,
+    VerifyResponse,
+};
 use trued_testkit::agent::inventory_with_record;
 
 /// Returns the replica that follows the `after` ID, if the test has set a name for it.

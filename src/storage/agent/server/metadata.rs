@@ -8,13 +8,12 @@ use axum::Json;
 use axum::response::NoContent;
 use tokio::time::Instant;
 use trued_model::ByteSize;
-use trued_model::contents::{ContentsPage, EpochsResponse, StoredReplica};
 use trued_model::id::RepositoryId;
 use trued_model::record::PutRecordsResponse;
 use trued_model::traffic::TrafficMinute;
 use trued_model::wire::{
-    AgentStatus, ChecksumResponse, InventoryPage, QuarantinePage, RpcError, RpcErrorCode,
-    TrustedComponents, calls,
+    AgentStatus, ChecksumResponse, ContentsPage, EpochsResponse, InventoryPage, QuarantinePage,
+    RpcError, RpcErrorCode, StoredReplica, TrustedComponents, calls,
 };
 
 use super::acquire_permit;

@@ -8,10 +8,9 @@ use parking_lot::Mutex;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use trued_model::contents::RemovalMarker;
 use trued_model::id::RepositoryId;
 use trued_model::record::{PutRecordsResponse, RecordLineage, SignedRecord};
-use trued_model::wire::RpcError;
+use trued_model::wire::{RemovalMarker, RpcError};
 use trued_runtime::telemetry::with_causes;
 
 /// Makes comparing and replacing a record atomic. It is never held during a sync.

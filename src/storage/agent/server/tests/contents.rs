@@ -1,7 +1,7 @@
 //! Tests for the disk contents listing, which is compared with the database.
 
 use super::*;
-use trued_model::contents::{ContentsPage, EpochsResponse};
+use trued_model::wire::{ContentsPage, EpochsResponse};
 use trued_testkit::{secs, wait_until_async};
 
 #[tokio::test]

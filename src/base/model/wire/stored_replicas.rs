@@ -1,8 +1,8 @@
 //! An agent's full listing of its replicas, used to compare with the database and to rebuild it.
 
+use super::ReplicaIdentity;
 use crate::checksum::Checksum;
 use crate::id::RepositoryId;
-use crate::wire::ReplicaIdentity;
 use crate::{ByteSize, Timestamp};
 use serde::{Deserialize, Serialize};
 
