@@ -251,7 +251,7 @@ impl Inodes {
 
     /// Returns the used share, from 0 to 100.
     pub fn percent(self) -> i64 {
-        crate::humanize::percent(self.used, self.total)
+        crate::units::percent(self.used, self.total)
     }
 
     /// Returns the utilization in percent of a disk with these inodes: that of its scarcer

@@ -1,17 +1,8 @@
 //! Human-readable formatting of sizes, counts, durations and untrusted text.
 
 use crate::ByteSize;
+use crate::units::BINARY_UNITS;
 use std::time::Duration;
-
-/// Binary size units. Each is a multiple of the previous one.
-pub(crate) const BINARY_UNITS: [(&str, i64); 6] = [
-    ("B", 1),
-    ("KiB", 1 << 10),
-    ("MiB", 1 << 20),
-    ("GiB", 1 << 30),
-    ("TiB", 1 << 40),
-    ("PiB", 1 << 50),
-];
 
 /// Formats bytes in the largest unit that gives at least 1. Values below 100 get one decimal unless
 /// it is zero.
@@ -51,13 +42,6 @@ pub fn format_duration(duration: Duration) -> String {
         (0, _, _) => format!("{hours}h{minutes:02}m"),
         _ => format!("{days}d{hours:02}h"),
     }
-}
-
-/// Returns `part` as a percentage of `whole`, clamped to 0..=100.
-pub fn percent(part: i64, whole: i64) -> i64 {
-    // Widened, because `part * 100` can overflow an `i64`.
-    let percentage = i128::from(part) * 100 / i128::from(whole.max(1));
-    i64::try_from(percentage).unwrap_or(100).clamp(0, 100)
 }
 
 /// Formats an integer with thousands separators.

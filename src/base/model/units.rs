@@ -32,6 +32,23 @@ pub const SIZE_UNITS: [(&str, i64); 10] = [
     ("PiB", 1 << 50),
 ];
 
+/// Binary size units. Each is a multiple of the previous one.
+pub(crate) const BINARY_UNITS: [(&str, i64); 6] = [
+    ("B", 1),
+    ("KiB", 1 << 10),
+    ("MiB", 1 << 20),
+    ("GiB", 1 << 30),
+    ("TiB", 1 << 40),
+    ("PiB", 1 << 50),
+];
+
+/// Returns `part` as a percentage of `whole`, clamped to 0..=100.
+pub fn percent(part: i64, whole: i64) -> i64 {
+    // Widened, because `part * 100` can overflow an `i64`.
+    let percentage = i128::from(part) * 100 / i128::from(whole.max(1));
+    i64::try_from(percentage).unwrap_or(100).clamp(0, 100)
+}
+
 /// A number of bytes. Serialized as an integer, and parsed from text such as `512MiB`.
 #[derive(
     Debug,
@@ -110,7 +127,7 @@ impl ByteSize {
 
     /// Returns how much of `capacity` this size fills, from 0 to 100.
     pub fn percent_of(self, capacity: Self) -> i64 {
-        crate::humanize::percent(self.as_i64(), capacity.as_i64())
+        percent(self.as_i64(), capacity.as_i64())
     }
 
     pub const fn as_u64(self) -> u64 {

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use trued_model::grant::Role;
-use trued_model::humanize::percent;
+use trued_model::units::percent;
 use trued_model::{ByteSize, Millis};
 use utoipa::ToSchema;
 

@@ -1,7 +1,6 @@
 //! Suggests a whole amount for a fractional duration or size, which the grammar rejects.
 
-use super::DURATION_UNITS;
-use crate::humanize::BINARY_UNITS;
+use super::{BINARY_UNITS, DURATION_UNITS};
 
 /// The names and scales of related units, smallest first.
 type UnitTable = &'static [(&'static str, i64)];

@@ -23,9 +23,9 @@ use trued_api_types::{
 use trued_db::report::rows::BacklogRow;
 use trued_model::fleet::Intent;
 use trued_model::goal::GoalState;
-use trued_model::humanize::percent;
 use trued_model::id::RepositoryId;
 use trued_model::keyword::UnknownKeyword;
+use trued_model::units::percent;
 
 /// Maximum number of open findings shown. The backlog page lists all of them.
 const MAX_FINDINGS_SHOWN: usize = 20;

@@ -13,7 +13,8 @@ use trued_admin::fleet::fileservers;
 use trued_admin::monitoring::status;
 use trued_api_types::{CapacitySummary, FileserverDetails, FleetStatus};
 use trued_model::fleet::{Health, Intent};
-use trued_model::humanize::{format_count, format_number, percent};
+use trued_model::humanize::{format_count, format_number};
+use trued_model::units::percent;
 use trued_model::{ByteSize, Timestamp};
 
 /// A load average of 1.0, in thousandths.

@@ -14,8 +14,8 @@ use trued_admin::traffic::top;
 use trued_api_types::Period;
 use trued_api_types::{TopQuery, TrafficReport};
 use trued_db::report::rows::{TrafficEntry, TrafficGroup, TrafficSort};
-use trued_model::humanize::percent;
 use trued_model::traffic::TrafficTotals;
+use trued_model::units::percent;
 
 /// Rows per table.
 const MAX_ROWS: i64 = 10;

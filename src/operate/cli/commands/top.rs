@@ -10,9 +10,9 @@ use clap::Args;
 use trued_api_types::{GetTraffic, TopQuery, TrafficReport};
 use trued_db::report::rows::{TrafficEntry, TrafficGroup, TrafficSort};
 use trued_model::Millis;
-use trued_model::humanize::percent;
 use trued_model::settings::value;
 use trued_model::traffic::TrafficTotals;
+use trued_model::units::percent;
 use trued_runtime::clock;
 
 /// Shorter times are shown in milliseconds.

@@ -4,8 +4,9 @@ use super::{Chart, Series, Shape, Unit, describe_requests, per_step};
 use trued_admin::monitoring::trends::Timed;
 use trued_api_types::Period;
 use trued_db::topology::fileserver_minutes::FileserverMinute;
-use trued_model::humanize::{format_duration, format_number, format_size, percent};
+use trued_model::humanize::{format_duration, format_number, format_size};
 use trued_model::traffic::TrafficTotals;
+use trued_model::units::percent;
 
 const NO_HEARTBEAT: &str = "No heartbeat";
 
