@@ -1,7 +1,7 @@
-//! Sets of IP addresses, as the configuration writes them.
+//! Sets of IP addresses: those that the configuration lists, and those of one host.
 
 use ipnet::IpNet;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr};
 use std::str::FromStr;
 use trued_model::settings::format::{Format, list};
 
@@ -32,5 +32,14 @@ impl Networks {
     /// Whether any network contains `address`. An IPv4-mapped address counts as IPv4.
     pub fn contains(&self, address: IpAddr) -> bool {
         self.0.iter().any(|network| network.contains(&address.to_canonical()))
+    }
+}
+
+/// Returns an IPv4 address itself, or the /64 prefix of an IPv6 address, because one host can use
+/// its whole prefix.
+pub(crate) fn host_network(address: IpAddr) -> IpAddr {
+    match address.to_canonical() {
+        IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() & (u128::MAX << 64)).into(),
+        address @ IpAddr::V4(_) => address,
     }
 }

@@ -1,8 +1,8 @@
 //! Determines a client's address, from the TCP peer or from the header of a trusted proxy.
 
-use crate::networks::Networks;
+use crate::networks::{Networks, host_network};
 use axum::http::HeaderMap;
-use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
 use trued_model::settings::format::Format;
 
@@ -12,15 +12,9 @@ use trued_model::settings::format::Format;
 pub struct ClientAddress(pub IpAddr);
 
 impl ClientAddress {
-    /// Returns the address to which limits apply: an IPv4 address, or the /64 prefix of an IPv6
-    /// address, because one host can use its whole prefix.
+    /// Returns the address to which limits apply, which is the same for all addresses of a host.
     pub fn network(self) -> IpAddr {
-        match self.0.to_canonical() {
-            IpAddr::V6(address) => {
-                Ipv6Addr::from_bits(address.to_bits() & (u128::MAX << 64)).into()
-            }
-            address @ IpAddr::V4(_) => address,
-        }
+        host_network(self.0)
     }
 }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::listener::ClientAddress;
+use crate::networks::host_network;
 
 const WINDOW: Duration = Duration::from_mins(1);
 const LINES_PER_ADDRESS: u32 = 100;
@@ -39,7 +39,7 @@ impl LogLimit {
     /// Returns `None` if the line must be dropped. Otherwise returns the number of lines that were
     /// dropped since the last one, for the line's `suppressed` field.
     pub fn allow(&self, address: IpAddr) -> Option<u64> {
-        let network = ClientAddress(address).network();
+        let network = host_network(address);
         let mut window = self.0.lock();
         if window.started.is_none_or(|started| started.elapsed() >= WINDOW) {
             let suppressed = window.suppressed;
