@@ -13,6 +13,7 @@ pub mod mtls;
 pub mod networks;
 pub mod origin;
 pub mod periodic;
+pub mod process_metrics;
 pub mod random;
 pub mod recovery_key;
 pub mod shutdown;

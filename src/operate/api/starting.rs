@@ -9,7 +9,7 @@ use axum::response::IntoResponse as _;
 use axum::routing::get;
 use tokio::sync::watch;
 use trued_admin::monitoring::metrics::DependencyMetrics;
-use trued_runtime::telemetry::metrics::Registry;
+use trued_runtime::process_metrics;
 
 /// Makes the client's next request use a new connection, which the started process may accept.
 const RETRY_HEADERS: [(header::HeaderName, &str); 2] =
@@ -31,7 +31,7 @@ pub fn probe_routes(reason: watch::Receiver<String>) -> Router {
         std::future::ready((StatusCode::SERVICE_UNAVAILABLE, RETRY_HEADERS, text))
     };
     let metrics = |headers: HeaderMap| {
-        let registry = Registry::default();
+        let registry = process_metrics::registry();
         registry.register::<DependencyMetrics>().set_database_status(false, None);
         std::future::ready(health::metrics_response(&headers, registry.text()))
     };

@@ -4,7 +4,7 @@ use trued_agent::AgentHandle;
 use trued_agent::metrics::AgentMetrics;
 use trued_api::probes::Probe;
 use trued_controller::metrics::TrafficMetrics;
-use trued_runtime::telemetry::metrics::Registry;
+use trued_runtime::process_metrics;
 
 /// An agent is ready once it has caught up, and then while it passes its self-test.
 pub(crate) struct AgentProbe(pub AgentHandle);
@@ -15,7 +15,7 @@ impl Probe for AgentProbe {
     }
 
     fn metrics(&self) -> String {
-        let registry = Registry::default();
+        let registry = process_metrics::registry();
         let agent: AgentMetrics = registry.register();
         let traffic: TrafficMetrics = registry.register();
         if let Some(status) = self.0.get() {

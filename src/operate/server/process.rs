@@ -19,9 +19,9 @@ use trued_model::rng::Rng;
 use trued_notify::ReconcileTrigger;
 use trued_rpc::AgentClient;
 use trued_runtime::periodic::Ticker;
+use trued_runtime::process_metrics;
 use trued_runtime::random;
 use trued_runtime::shutdown::Shutdown;
-use trued_runtime::telemetry::metrics::Registry;
 
 use crate::dependencies::{Dependencies, monitor_store, redis_transport, start_redis_sender};
 use crate::error::{ServerError, format_chain};
@@ -253,7 +253,7 @@ async fn router(
         credentials: &credentials,
         trigger: ReconcileTrigger::remote_only(send_buffer.clone()),
         send_buffer,
-        registry: Registry::default(),
+        registry: process_metrics::registry(),
         clock: &clock,
         lfs,
         certificate,

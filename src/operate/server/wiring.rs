@@ -23,6 +23,7 @@ use trued_replication::push::{PushCoordinator, PushSettings};
 use trued_revisions::ActiveDefinitions;
 use trued_rpc::AgentClient;
 use trued_runtime::clock::DatabaseClock;
+use trued_runtime::process_metrics;
 use trued_runtime::random;
 use trued_runtime::recovery_key::RecoveryKeys;
 use trued_runtime::shutdown::Shutdown;
@@ -95,7 +96,7 @@ impl ProcessContext {
             redis,
             notifications: AttemptNotifier::with_send_buffer(send_buffer.clone()),
             trigger: ReconcileTrigger::with_send_buffer(send_buffer),
-            registry: Registry::default(),
+            registry: process_metrics::registry(),
             rng,
             clock,
         })

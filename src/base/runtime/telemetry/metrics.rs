@@ -17,8 +17,6 @@ use prometheus_client::metrics::exemplar::HistogramWithExemplars;
 use prometheus_client::metrics::{MetricType, TypedMetric, family};
 use prometheus_client::registry::{self, Metric};
 
-use crate::memory::MemoryBudget;
-
 pub use prometheus_client::metrics::counter::Counter;
 pub use prometheus_client::metrics::gauge::Gauge;
 pub use prometheus_client::metrics::histogram::Histogram;
@@ -105,11 +103,9 @@ pub trait MetricSet: Default {
 pub struct Registry(Arc<Mutex<registry::Registry>>);
 
 impl Default for Registry {
-    /// Starts with the metrics of the memory budget, which every process has.
+    /// Starts empty. A process starts with [`crate::process_metrics::registry`] instead.
     fn default() -> Self {
-        let registry = Self(Arc::new(Mutex::new(registry::Registry::with_prefix("trued"))));
-        MemoryBudget::process().metrics().add_to(&registry);
-        registry
+        Self(Arc::new(Mutex::new(registry::Registry::with_prefix("trued"))))
     }
 }
 
@@ -223,7 +219,6 @@ mod tests {
             "trued_lookups_total{source=\"disk\",outcome=\"hit\"} 2",
             "trued_fill_seconds_bucket{le=\"2.0\",source=\"disk\"} 1",
             "trued_entries 3",
-            "trued_client_memory_bytes ",
         ] {
             assert!(text.contains(line), "{line} is not in\n{text}");
         }

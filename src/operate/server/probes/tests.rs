@@ -15,7 +15,7 @@ use trued_model::traffic::{CacheResult, TrafficStatus};
 use trued_replication::metrics::{PushMetrics, ReplicaMetrics};
 use trued_router::metrics::{RouterMetrics, SshMetrics};
 use trued_router::outcome::RequestOutcome;
-use trued_runtime::telemetry::metrics::Registry;
+use trued_runtime::process_metrics;
 use trued_runtime::telemetry::metrics::classic::to_classic;
 use trued_testkit::skip;
 use trued_worker::metrics::WorkerMetrics;
@@ -26,7 +26,7 @@ fn packaging(name: &str) -> PathBuf {
 
 /// Sets every metric and returns the encoded text.
 fn exposed() -> String {
-    let registry = Registry::default();
+    let registry = process_metrics::registry();
     let fleet: FleetMetrics = registry.register();
     let dependencies: DependencyMetrics = registry.register();
     let controller: ControllerMetrics = registry.register();
