@@ -19,8 +19,7 @@ use trued_rpc::{AgentClient, GitReadOptions};
 use trued_runtime::body::ByteStream;
 use trued_runtime::memory::{Account, MemoryError, Reservation};
 
-use crate::read_context::ReadContext;
-use crate::reads::{ReadError, ReadRouter, Remainder, StartedRead};
+use crate::reads::{ReadContext, ReadError, ReadRouter, Remainder, StartedRead};
 use crate::replay::ReplayableBody;
 
 /// Maximum number of reads for one query, if each breaks within the answer's line.

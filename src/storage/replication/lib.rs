@@ -18,7 +18,6 @@ pub mod hedge;
 pub mod metrics;
 pub mod push;
 pub mod push_recovery;
-pub mod read_context;
 pub mod reads;
 pub mod record_claims;
 pub mod replay;

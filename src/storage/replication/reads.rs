@@ -17,6 +17,7 @@
 //! each try; see [`super::debug_rules`].
 
 mod buffer;
+mod context;
 mod fallback;
 mod faults;
 mod inspect;
@@ -48,13 +49,13 @@ use crate::diagnosis::{Failures, ReplicaRead, SuspectReplicas, Workload};
 use crate::health_tracker::HealthTracker;
 use crate::hedge::Hedger;
 use crate::metrics::ReplicaMetrics;
-use crate::read_context::ReadContext;
 use crate::replay::ReplayableBody;
 use crate::rule_store::RuleStore;
 use buffer::Patience;
 use faults::ReplicaFault;
 use tries::{OpenedTry, TryOutcome};
 
+pub use context::ReadContext;
 pub use faults::ReplicaFaults;
 pub use stream::ResponseStream;
 

@@ -4,7 +4,7 @@ use trued_db::serving::routing::Route;
 use trued_model::client::Client;
 use trued_model::route_override::{OverrideError, RouteOverride};
 
-use crate::reads::{ReadError, ReadRouter};
+use super::{ReadError, ReadRouter};
 
 /// The properties of a read that rules match on. See [`ReadRouter::context`].
 #[derive(Debug, Clone)]
