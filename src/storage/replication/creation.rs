@@ -17,12 +17,11 @@ mod on_push;
 mod quota;
 mod replicas;
 mod turns;
-mod upload;
 
+pub use import::Upload;
 pub use on_push::{CreateError, CreateRequest};
 pub use quota::CreationQuota;
 pub use turns::{ImportTurn, ImportTurns};
-pub use upload::Upload;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -4,6 +4,10 @@
 //! A name has only one unfinished import. Concurrent requests therefore create a single repository,
 //! and a repeated request keeps the replicas that an earlier one has published.
 
+mod upload;
+
+pub use upload::Upload;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::json;
@@ -16,8 +20,8 @@ use trued_model::wire::RpcErrorCode;
 use trued_model::write_gate::Permit;
 use trued_runtime::shutdown::failpoint;
 
+use self::upload::UploadWriter;
 use super::replicas::{Agreement, NewReplicas};
-use super::upload::{Upload, UploadWriter};
 use super::{Creation, NoQuorum, PlacementError, RepositoryCreator};
 
 /// A finished import.

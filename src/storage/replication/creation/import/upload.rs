@@ -14,8 +14,8 @@ use trued_model::wire::{ImportRequest, ReplicaIdentity, RpcErrorCode, calls};
 use trued_rpc::{AgentClient, CallError};
 use trued_runtime::body::ByteStream;
 
-use super::import::ImportError;
-use super::replicas::{NewReplicas, ReplicaContent};
+use super::ImportError;
+use crate::creation::replicas::{NewReplicas, ReplicaContent};
 use crate::fanout::{FanoutError, fan_out, replica_sink};
 use crate::stragglers::StragglerWait;
 
@@ -35,7 +35,7 @@ pub struct Upload {
 }
 
 impl Upload {
-    pub(super) fn empty() -> Self {
+    pub(in crate::creation) fn empty() -> Self {
         Self {
             head: RefTarget::Symbolic(INITIAL_HEAD.to_owned()),
             listing: format!("HEAD ref:{INITIAL_HEAD}\n").into_bytes(),
