@@ -11,6 +11,7 @@
 //! Placement rules are evaluated before every choice of fileservers, so they hold from the first
 //! byte.
 
+mod error;
 pub mod fork;
 pub mod import;
 mod on_push;
@@ -18,8 +19,9 @@ mod quota;
 mod replicas;
 mod turns;
 
+pub use error::CreateError;
 pub use import::Upload;
-pub use on_push::{CreateError, CreateRequest};
+pub use on_push::CreateRequest;
 pub use quota::CreationQuota;
 pub use turns::{ImportTurn, ImportTurns};
 
