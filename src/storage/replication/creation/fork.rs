@@ -50,7 +50,7 @@ use super::on_push::place_first;
 use super::quota::Account;
 use super::{CreateError, Creation, RepositoryCreator};
 use crate::push::PushCoordinator;
-use crate::push::forking::{ForkSource, find_refusal, read_source, run_hook};
+use crate::push::forking::{ForkSource, SourceError, find_refusal, read_source, run_hook};
 
 /// Repeats the authorization of a fork.
 pub trait ForkAccessCheck: std::fmt::Debug + Send + Sync {
@@ -107,6 +107,16 @@ impl From<DatabaseError> for ForkError {
 impl From<MemoryError> for ForkError {
     fn from(error: MemoryError) -> Self {
         Refusal::overloaded(error.to_string()).into()
+    }
+}
+
+impl From<SourceError> for ForkError {
+    fn from(error: SourceError) -> Self {
+        match error {
+            SourceError::NotFound => Self::SourceNotFound,
+            SourceError::Refused(refusal) => refusal.into(),
+            SourceError::Database(error) => error.into(),
+        }
     }
 }
 
@@ -376,7 +386,7 @@ impl PendingFork<'_> {
         // The hook is told only the name and the ID.
         let name = options.name.to_owned();
         let fork = Repository { id: self.id, name, ..self.source.repository.clone() };
-        run_hook(self.coordinator, &fork, &self.client, &self.refs).await
+        Ok(run_hook(self.coordinator, &fork, &self.client, &self.refs).await?)
     }
 
     /// Cleans up after `error` and returns it, unless the fork turns out to have finished: the

@@ -5,9 +5,9 @@ use super::PushCoordinator;
 use super::commands::{Capabilities, ReceivePackRequest};
 use super::policy::{Policy, Rejections};
 use super::snapshot::PushSnapshot;
-use crate::creation::fork::ForkError;
 use std::collections::BTreeMap;
 use std::time::Duration;
+use trued_db::DatabaseError;
 use trued_db::serving::pushes::PushReplica;
 use trued_model::branch_rules::RepositoryRules;
 use trued_model::checksum::RefTarget;
@@ -39,26 +39,37 @@ pub(crate) struct ForkSource {
     _memory: Option<Reservation>,
 }
 
+/// Why the source of a fork could not be read.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum SourceError {
+    #[error("the repository is missing or removed")]
+    NotFound,
+    #[error(transparent)]
+    Refused(#[from] Refusal),
+    #[error(transparent)]
+    Database(#[from] DatabaseError),
+}
+
 /// Reads the selected refs from a replica that has the authoritative checksum.
 pub(crate) async fn read_source(
     coordinator: &PushCoordinator,
     id: RepositoryId,
     client: &Client,
     selection: &RefSelection,
-) -> Result<ForkSource, ForkError> {
+) -> Result<ForkSource, SourceError> {
     let account = coordinator.memory.account(client);
     for _ in 0..MAX_TRIES {
         let snapshot = PushSnapshot::read(coordinator, id).await?;
-        let snapshot = snapshot.ok_or(ForkError::SourceNotFound)?;
+        let snapshot = snapshot.ok_or(SourceError::NotFound)?;
         // A fork inherits from the record of its source, which must be as current as for a write.
         snapshot.permit(Write::Update, Actor::Server)?;
         if snapshot.blockers.is_database_behind {
             let reason = "the source is ahead of the database: it cannot be forked until an \
                           operator rolls the database forward (DATABASE_BEHIND)";
-            return Err(ForkError::Refused(Refusal::unavailable(reason.to_owned())));
+            return Err(SourceError::Refused(Refusal::unavailable(reason.to_owned())));
         }
-        let listed = snapshot.charged_refs(coordinator, client, selection, Some(&account)).await?;
-        if let Some(listed) = listed {
+        let listed = snapshot.charged_refs(coordinator, client, selection, Some(&account)).await;
+        if let Some(listed) = listed.map_err(|error| Refusal::overloaded(error.to_string()))? {
             let version = listed.version;
             let (listing, memory) = listed.into_listing();
             let PushSnapshot { repository, writable: mut holders, .. } = snapshot;
@@ -68,7 +79,7 @@ pub(crate) async fn read_source(
         tokio::time::sleep(coordinator.rng.jitter(RETRY_INTERVAL)).await;
     }
     let reason = "no reachable replica of the source has its current refs: try again";
-    Err(ForkError::Refused(Refusal::unavailable(reason.to_owned())))
+    Err(SourceError::Refused(Refusal::unavailable(reason.to_owned())))
 }
 
 /// Returns why the user could not push `refs` to an empty repository with these rules, if so.
@@ -101,19 +112,22 @@ pub(crate) async fn run_hook(
     fork: &Repository,
     client: &Client,
     refs: &RefListing,
-) -> Result<(), ForkError> {
+) -> Result<(), Refusal> {
     let Some(hook) = &coordinator.pre_receive_hook else { return Ok(()) };
     if hook.needs_objects || refs.refs.is_empty() {
         return Ok(());
     }
     let cost = |name: &RefName| HOOK_MEMORY_PER_REF + name.0.len() * HOOK_MEMORY_PER_NAME_BYTE;
     let needed: usize = refs.refs.keys().map(cost).sum();
-    let _memory = coordinator.memory.reserve(client, needed)?;
+    let _memory = coordinator
+        .memory
+        .reserve(client, needed)
+        .map_err(|error| Refusal::overloaded(error.to_string()))?;
 
     let request = equivalent_push(refs);
     let refused = hook.check(fork, &client.user, &request, None).await?;
     refused.first_key_value().map_or(Ok(()), |(name, refusal)| {
-        Err(Refusal::forbidden(describe_refusal(name, &refusal.reason)).into())
+        Err(Refusal::forbidden(describe_refusal(name, &refusal.reason)))
     })
 }
 
