@@ -5,14 +5,13 @@
 
 use super::deadline::QueueDeadline;
 use super::snapshot::PushSnapshot;
-use super::{DATABASE_DOWN_MESSAGE, PushCoordinator, waiting};
+use super::{DATABASE_BEHIND_MESSAGE, DATABASE_DOWN_MESSAGE, PushCoordinator, waiting};
 use crate::request_tally::Circumstances;
 use bytes::{Bytes, BytesMut};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
 use trued_db::route_leases;
-use trued_db::serving::pushes;
 use trued_git::pktline::{encode, flush};
 use trued_model::checksum::RefTarget;
 use trued_model::client::Client;
@@ -29,10 +28,6 @@ use trued_runtime::telemetry::with_causes;
 const MISMATCH_GRACE: Duration = Duration::from_secs(2);
 /// Interval between attempts to list refs.
 const POLL_INTERVAL: Duration = Duration::from_millis(40);
-
-/// Error for a database that is behind the replicas. A push cannot resolve this.
-pub(super) const DATABASE_BEHIND_MESSAGE: &str = "the replicas of this repository are ahead of the \
-    database: pushes are blocked until an operator rolls the database forward (DATABASE_BEHIND)";
 
 /// Builds the advertisement. `version` is the protocol version that the client requested; v2 has
 /// no push, so git uses version 0.
@@ -123,23 +118,6 @@ async fn build_advertisement(
 pub fn advertise_empty(version: u8) -> Bytes {
     let empty = RefListing { head: RefTarget::Symbolic(String::new()), refs: BTreeMap::new() };
     encode_advertisement(&empty, ObjectFormat::Sha1, version, &HiddenRefs::default())
-}
-
-/// Returns whether the database is behind the replicas, so that waiting is pointless. Errors count
-/// as `false`.
-pub(super) async fn is_database_behind(
-    coordinator: &PushCoordinator,
-    repository: RepositoryId,
-) -> bool {
-    pushes::is_database_behind(&coordinator.database, repository)
-        .await
-        .inspect_err(|error| {
-            tracing::debug!(
-                error = with_causes(error),
-                "cannot check whether the database is behind"
-            );
-        })
-        .unwrap_or(false)
 }
 
 fn encode_advertisement(

@@ -7,9 +7,8 @@
 //! The replicas that a quorum needs get as long as their disks take, provided that their agents
 //! keep responding. The others get only a limited time more, and are then left out of sync.
 
-use super::advertise::{DATABASE_BEHIND_MESSAGE, is_database_behind};
 use super::upload::{PushParticipant, StagedReplicas};
-use super::{PushCoordinator, quorum_advice};
+use super::{DATABASE_BEHIND_MESSAGE, PushCoordinator, quorum_advice};
 use crate::push_recovery::RecoveryOutcome;
 use crate::stragglers::StragglerWait;
 use futures::StreamExt as _;
@@ -465,4 +464,18 @@ impl PushTransaction<'_> {
             }
         }
     }
+}
+
+/// Returns whether the database is behind the replicas, so that waiting is pointless. Errors count
+/// as `false`.
+async fn is_database_behind(coordinator: &PushCoordinator, repository: RepositoryId) -> bool {
+    pushes::is_database_behind(&coordinator.database, repository)
+        .await
+        .inspect_err(|error| {
+            tracing::debug!(
+                error = with_causes(error),
+                "cannot check whether the database is behind"
+            );
+        })
+        .unwrap_or(false)
 }

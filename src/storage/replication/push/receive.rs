@@ -1,7 +1,6 @@
 //! Receives one push: parses its commands, applies the policy and forwards its pack. A
 //! [`PushTask`] then completes it.
 
-use super::advertise::DATABASE_BEHIND_MESSAGE;
 use super::commands::{self, CommandsError, ParsedRequest, ReceivePackRequest, RequestLimits};
 use super::limits::{check_inodes, reject_growth};
 use super::outcome::{FinishedPush, record, ref_names};
@@ -11,7 +10,10 @@ use super::report::StatusReport;
 use super::snapshot::PushSnapshot;
 use super::task::PushTask;
 use super::upload::{PackChecks, PackUpload};
-use super::{DATABASE_DOWN_MESSAGE, PushContext, PushCoordinator, PushResult, batch, policy};
+use super::{
+    DATABASE_BEHIND_MESSAGE, DATABASE_DOWN_MESSAGE, PushContext, PushCoordinator, PushResult,
+    batch, policy,
+};
 use crate::fanout::{self, FanoutError, ReplicaSink, fan_out};
 use crate::request_tally::Circumstances;
 use bytes::Bytes;
