@@ -9,8 +9,8 @@
 use super::commands::ReceivePackRequest;
 use super::commit::{CommitOutcome, PushTransaction};
 use super::limits::Growth;
-use super::policy::{Policy, Rejections};
-use super::queue::{PushQueue, QueuedPush, SymrefTargets, Waiter};
+use super::policy::{Policy, RefResults, Rejections, SymrefTargets};
+use super::queue::{PushQueue, QueuedPush, Waiter};
 use super::snapshot::{AuthoritativeRefs, PushSnapshot};
 use super::upload::discard_staged;
 use super::waiting::Awaited;
@@ -41,9 +41,6 @@ use trued_runtime::telemetry::with_causes;
 const TURN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How long to wait for another router before the waiting pushes check their timeouts.
 const TURN_TIMEOUT: Duration = Duration::from_millis(250);
-
-/// Each ref in the client's order, with its rejection reason if any.
-pub(super) type RefResults = Vec<(RefName, Option<Refusal>)>;
 
 /// How a push left the queue.
 #[derive(Debug, Clone)]

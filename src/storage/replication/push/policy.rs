@@ -11,7 +11,6 @@ pub(super) mod hook_context;
 pub mod pre_receive;
 
 use super::access::AccessCheck;
-use super::batch::RefResults;
 use super::commands::ReceivePackRequest;
 use std::collections::{BTreeMap, BTreeSet};
 use trued_model::branch_rules::{RepositoryRules, RuleVerdict};
@@ -28,6 +27,12 @@ const COMMANDS_PER_YIELD: usize = 128;
 
 /// The refs that a push may not change.
 pub(super) type Rejections = BTreeMap<RefName, Refusal>;
+
+/// Each ref in the client's order, with its rejection reason if any.
+pub(super) type RefResults = Vec<(RefName, Option<Refusal>)>;
+
+/// Maps symbolic refs to their resolved targets.
+pub(super) type SymrefTargets = BTreeMap<RefName, RefName>;
 
 /// What one client may do in one repository.
 pub(super) struct Policy<'a> {
@@ -259,10 +264,7 @@ pub(super) fn reject_all(commands: &[RefCommand], rejected: &Rejections) -> RefR
 }
 
 /// Maps each command's symbolic ref to its current target, which is the ref that would change.
-pub(super) fn symref_targets(
-    commands: &[RefCommand],
-    current: &RefListing,
-) -> BTreeMap<RefName, RefName> {
+pub(super) fn symref_targets(commands: &[RefCommand], current: &RefListing) -> SymrefTargets {
     let names = commands.iter().map(|command| &command.name);
     let symbolic = names.filter(|name| matches!(current.get(name), Some(RefTarget::Symbolic(_))));
     symbolic.filter_map(|name| Some((name.clone(), current.resolve(name)?))).collect()

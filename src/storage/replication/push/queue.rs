@@ -9,25 +9,21 @@ use super::access::AccessCheck;
 use super::batch::{self, QueueStep};
 use super::commands::ReceivePackRequest;
 use super::deadline::QueueDeadline;
-use super::policy::{Findings, Rejections};
+use super::policy::{Findings, Rejections, SymrefTargets};
 use super::upload::StagedReplicas;
 use parking_lot::Mutex;
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::{RwLock, RwLockWriteGuard, oneshot};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use trued_model::id::RepositoryId;
-use trued_model::wire::push::RefName;
 
 /// Maximum number of pushes in a batch.
 const MAX_BATCH_PUSHES: usize = 64;
 /// Maximum number of commands in a batch. A larger push runs alone.
 const MAX_BATCH_COMMANDS: usize = 1_000;
-
-/// Maps symbolic refs to their resolved targets.
-pub(super) type SymrefTargets = BTreeMap<RefName, RefName>;
 
 /// A push whose objects are staged.
 pub(super) struct QueuedPush {
