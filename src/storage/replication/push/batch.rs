@@ -27,7 +27,7 @@ use trued_model::branch_rules::RepositoryRules;
 use trued_model::fleet::Repository;
 use trued_model::id::RepositoryId;
 use trued_model::push::{
-    CommandDecision, CommandRules, PushBatch, PushDecisions, checksum_after, decide,
+    CommandDecision, CommandRules, PushBatch, PushDecisions, RefListing, checksum_after, decide,
     first_branch_head,
 };
 use trued_model::refusal::Refusal;
@@ -283,7 +283,7 @@ async fn read_refs(
     waiters: &[Waiter],
 ) -> Result<AuthoritativeRefs, QueueStep> {
     if let [waiter] = waiters
-        && let Some(current) = snapshot.known_refs(&waiter.push)
+        && let Some(current) = known_refs(snapshot, &waiter.push)
     {
         return Ok(current);
     }
@@ -304,6 +304,18 @@ async fn read_refs(
         Err(_) if waiters.len() > 1 => Err(QueueStep::RetryAlone),
         Err(error) => Err(QueueStep::refused(Refusal::overloaded(error.to_string()))),
     }
+}
+
+/// Returns the refs that the replicas reported when `push` began, if they are authoritative.
+fn known_refs(snapshot: &PushSnapshot, push: &QueuedPush) -> Option<AuthoritativeRefs> {
+    if push.findings.dependencies().next().is_some() {
+        return None;
+    }
+    let repository = &snapshot.repository;
+    let base = repository.checksum?;
+    let text = &push.staged.selected_refs(&push.request.commands, base)?.listing;
+    let listing = RefListing::parse(text.as_bytes(), repository.object_format).ok()?;
+    Some(AuthoritativeRefs::uncharged(repository.version, base, listing))
 }
 
 /// Returns the pushes whose clients may still write, and replies to the others. The checks run

@@ -1,6 +1,5 @@
 //! The inputs for validating a push: the repository, its replicas and the authoritative refs.
 
-use super::queue::QueuedPush;
 use super::{PushCoordinator, quorum_advice};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
@@ -56,6 +55,11 @@ pub(super) struct AuthoritativeRefs {
 }
 
 impl AuthoritativeRefs {
+    /// Wraps refs that are charged to no account.
+    pub(super) const fn uncharged(version: i64, base: Checksum, listing: RefListing) -> Self {
+        Self { version, base, listing, memory: None }
+    }
+
     /// Returns the refs, and the reservation that must be held as long as they are.
     pub(super) fn into_listing(self) -> (RefListing, Option<Reservation>) {
         (self.listing, self.memory)
@@ -110,17 +114,6 @@ impl PushSnapshot {
                  {needed}: {advice}"
             )
         })
-    }
-
-    /// Returns the refs that the replicas reported when `push` began, if they are authoritative.
-    pub(super) fn known_refs(&self, push: &QueuedPush) -> Option<AuthoritativeRefs> {
-        if push.findings.dependencies().next().is_some() {
-            return None;
-        }
-        let base = self.repository.checksum?;
-        let text = &push.staged.selected_refs(&push.request.commands, base)?.listing;
-        let listing = RefListing::parse(text.as_bytes(), self.repository.object_format).ok()?;
-        Some(AuthoritativeRefs { version: self.repository.version, base, listing, memory: None })
     }
 
     /// Returns the selected refs from a replica that matches the authoritative checksum, if any.
