@@ -43,6 +43,7 @@ mod limits;
 mod outcome;
 mod policy;
 mod queue;
+mod queue_step;
 mod receive;
 mod ref_update;
 mod report;

@@ -9,19 +9,16 @@
 use super::commands::ReceivePackRequest;
 use super::commit::{CommitOutcome, PushTransaction};
 use super::limits::Growth;
-use super::policy::{Policy, RefResults, Rejections, SymrefTargets};
+use super::policy::{Policy, RefResults, Rejections};
 use super::queue::{PushQueue, QueuedPush, Waiter};
+use super::queue_step::{Awaited, QueueOutcome, QueueStep};
 use super::snapshot::{AuthoritativeRefs, PushSnapshot};
 use super::upload::discard_staged;
-use super::waiting::Awaited;
-use super::{DATABASE_DOWN_MESSAGE, PushCoordinator, policy};
+use super::{PushCoordinator, policy};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
-use trued_db::DatabaseError;
-use trued_db::serving::pushes::{
-    self, BlockingPush, OpenOutcome, OpenPush, OpenPushRequest, PushEntry, WriteLock, turn,
-};
+use trued_db::serving::pushes::{self, OpenOutcome, OpenPush, OpenPushRequest, PushEntry, turn};
 use trued_db::storage::repositories;
 use trued_model::branch_rules::RepositoryRules;
 use trued_model::fleet::Repository;
@@ -35,73 +32,11 @@ use trued_model::refusal::RefusalKind;
 use trued_model::wire::push::{RefCommand, RefName, RefSelection};
 use trued_model::write_gate::{Actor, Permit, Write};
 use trued_model::{ByteSize, Millis};
-use trued_runtime::telemetry::with_causes;
 
 /// Interval between checks whether another router's push has ended.
 const TURN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How long to wait for another router before the waiting pushes check their timeouts.
 const TURN_TIMEOUT: Duration = Duration::from_millis(250);
-
-/// How a push left the queue.
-#[derive(Debug, Clone)]
-pub(super) enum QueueOutcome {
-    /// The push was opened and has ended.
-    Finished(CommitOutcome, RefResults),
-    /// Nothing to change: every command was rejected or is a no-op.
-    NoChange(RefResults),
-    /// The push was never opened.
-    Refused(Refusal),
-}
-
-/// The result of offering a push to a batch.
-#[derive(Debug, Clone)]
-pub(super) enum QueueStep {
-    /// The wait is over.
-    Done(QueueOutcome),
-    /// The pre-receive hook must first check these symbolic ref targets.
-    SymrefTargets(SymrefTargets),
-    /// The objects must first be staged on replicas that have caught up.
-    NewReplicas(Arc<PushSnapshot>),
-    /// A repair holds the write barrier.
-    Paused,
-    /// Try again.
-    WaitFor(Awaited),
-    /// An earlier push is still open.
-    Blocked(BlockingPush),
-    /// The batch failed its vote or got no memory. Try again alone.
-    RetryAlone,
-}
-
-impl QueueStep {
-    pub(super) const fn behind_other_pushes() -> Self {
-        Self::WaitFor(Awaited::OtherPushes)
-    }
-
-    const fn refused(refusal: Refusal) -> Self {
-        Self::Done(QueueOutcome::Refused(refusal))
-    }
-
-    fn removed() -> Self {
-        Self::refused(Refusal::removed())
-    }
-
-    fn locked(lock: &WriteLock) -> Self {
-        Self::refused(Refusal::unavailable(write_lock_message(lock)))
-    }
-}
-
-impl From<DatabaseError> for QueueOutcome {
-    fn from(error: DatabaseError) -> Self {
-        tracing::warn!(error = with_causes(&error), "cannot open push");
-        Self::Refused(Refusal::unavailable(DATABASE_DOWN_MESSAGE))
-    }
-}
-
-impl From<DatabaseError> for QueueStep {
-    fn from(error: DatabaseError) -> Self {
-        Self::Done(error.into())
-    }
-}
 
 /// The results of validating a push's commands.
 struct ValidatedPush {
@@ -513,14 +448,6 @@ async fn open(
             Err(QueueStep::refused(Refusal::unavailable(format!("{error}: try again"))))
         }
     }
-}
-
-/// Formats the error for a write-locked repository.
-pub(super) fn write_lock_message(lock: &WriteLock) -> String {
-    // Round up, so that the message never says 0 s.
-    let seconds = lock.remaining.as_secs() + 1;
-    let reason = if lock.reason.is_empty() { "a repair is in progress" } else { &lock.reason };
-    format!("this repository is write-locked for about {seconds} s: {reason}")
 }
 
 /// Combines earlier rejections by policy and replicas with validation against the refs.

@@ -1,10 +1,10 @@
 //! Turns the end of a push into the client's report and the outcome in metrics and logs.
 
 use super::PushCoordinator;
-use super::batch::QueueOutcome;
 use super::commands::ReceivePackRequest;
 use super::commit::CommitOutcome;
 use super::policy::{self, RefResults, Rejections};
+use super::queue_step::QueueOutcome;
 use super::report::{StatusReport, sanitize_reason};
 use crate::request_tally::Circumstances;
 use tokio::time::Instant;

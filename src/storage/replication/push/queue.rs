@@ -6,10 +6,11 @@
 
 use super::PushCoordinator;
 use super::access::AccessCheck;
-use super::batch::{self, QueueStep};
+use super::batch;
 use super::commands::ReceivePackRequest;
 use super::deadline::QueueDeadline;
 use super::policy::{Findings, Rejections, SymrefTargets};
+use super::queue_step::QueueStep;
 use super::upload::StagedReplicas;
 use parking_lot::Mutex;
 use std::collections::{HashMap, VecDeque};

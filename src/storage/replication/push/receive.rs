@@ -7,12 +7,12 @@ use super::outcome::{FinishedPush, record, ref_names};
 use super::policy::hook_context::HookContext;
 use super::policy::{Findings, Policy, Rejections};
 use super::report::StatusReport;
-use super::snapshot::PushSnapshot;
+use super::snapshot::{PushSnapshot, write_lock_message};
 use super::task::PushTask;
 use super::upload::{PackChecks, PackUpload};
 use super::{
     DATABASE_BEHIND_MESSAGE, DATABASE_DOWN_MESSAGE, PushContext, PushCoordinator, PushResult,
-    batch, policy,
+    policy,
 };
 use crate::fanout::{self, FanoutError, ReplicaSink, fan_out};
 use crate::request_tally::Circumstances;
@@ -447,7 +447,7 @@ pub(super) fn check_writable(
         return Err(Refusal::unavailable(DATABASE_BEHIND_MESSAGE));
     }
     if let Some(lock) = &blockers.lock {
-        return Err(Refusal::unavailable(batch::write_lock_message(lock)));
+        return Err(Refusal::unavailable(write_lock_message(lock)));
     }
     if let Some(reason) = snapshot.quorum_error() {
         coordinator.metrics.quorum_missed();

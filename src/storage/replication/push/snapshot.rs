@@ -4,7 +4,7 @@ use super::{PushCoordinator, quorum_advice};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use std::time::Duration;
-use trued_db::serving::pushes::{self, PushBlockers, PushReplica, PushState};
+use trued_db::serving::pushes::{self, PushBlockers, PushReplica, PushState, WriteLock};
 use trued_db::storage::repositories;
 use trued_model::checksum::Checksum;
 use trued_model::client::Client;
@@ -220,4 +220,12 @@ impl PushSnapshot {
             .flatten()?;
         (latest.checksum == Some(checksum)).then_some(latest.version)
     }
+}
+
+/// Formats the error for a write-locked repository.
+pub(super) fn write_lock_message(lock: &WriteLock) -> String {
+    // Round up, so that the message never says 0 s.
+    let seconds = lock.remaining.as_secs() + 1;
+    let reason = if lock.reason.is_empty() { "a repair is in progress" } else { &lock.reason };
+    format!("this repository is write-locked for about {seconds} s: {reason}")
 }

@@ -5,13 +5,13 @@
 //! message.
 
 use super::PushCoordinator;
-use super::batch::{QueueOutcome, QueueStep};
 use super::commands::ReceivePackRequest;
 use super::commit::CommitOutcome;
 use super::deadline::QueueDeadline;
 use super::policy::SymrefTargets;
 use super::policy::hook_context::HookContext;
 use super::queue::{self, QueuedPush};
+use super::queue_step::{Awaited, QueueOutcome, QueueStep};
 use super::upload::discard_staged;
 use crate::push_recovery::RecoveryOutcome;
 use std::sync::Arc;
@@ -22,33 +22,10 @@ use trued_model::Millis;
 use trued_model::goal::GoalEvent;
 use trued_model::id::RepositoryId;
 use trued_model::refusal::Refusal;
-use trued_model::refusal::RefusalKind;
 use trued_model::wire::push::RefCommand;
 
 /// Pause before a push that could not be opened is queued again.
 const POLL_INTERVAL: Duration = Duration::from_millis(40);
-
-/// What a push or an advertisement waits for.
-#[derive(Debug, Clone)]
-pub(super) enum Awaited {
-    OtherPushes,
-    /// An open push whose router is alive.
-    PreviousPush,
-    /// Contains a noun phrase that completes the message "waited 30 s for …".
-    Other(String),
-}
-
-impl Awaited {
-    /// Ends the wait. Behind healthy pushes, it was too long because of load, and nothing failed.
-    pub(super) fn timed_out(&self, waited: Duration) -> Refusal {
-        let (kind, awaited) = match self {
-            Self::OtherPushes => (RefusalKind::Overloaded, "other pushes to this repository"),
-            Self::PreviousPush => (RefusalKind::Overloaded, "the previous push"),
-            Self::Other(awaited) => (RefusalKind::Unavailable, awaited.as_str()),
-        };
-        Refusal::new(kind, format!("waited {} s for {awaited}: try again", waited.as_secs()))
-    }
-}
 
 /// An open push that a push or an advertisement waits for.
 pub(super) struct PreviousPush {
@@ -216,17 +193,4 @@ async fn wait_for_previous(
         }
     };
     Ok(PreviousPush { awaited, recovery_time })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn timeout_behind_healthy_pushes_is_no_failure() {
-        let outcome = |awaited: Awaited| awaited.timed_out(Duration::ZERO).outcome();
-        assert_eq!(outcome(Awaited::OtherPushes), "overloaded");
-        assert_eq!(outcome(Awaited::PreviousPush), "overloaded");
-        assert_eq!(outcome(Awaited::Other("a repair".to_owned())), "unavailable");
-    }
 }
