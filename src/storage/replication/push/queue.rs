@@ -4,11 +4,8 @@
 //! for all that are waiting, so a lone push starts at once. Pushes run in tasks that are never
 //! cancelled, so a batch always runs to completion.
 
-use super::PushCoordinator;
 use super::access::AccessCheck;
-use super::batch;
 use super::commands::ReceivePackRequest;
-use super::deadline::QueueDeadline;
 use super::policy::{Findings, Rejections, SymrefTargets};
 use super::queue_step::QueueStep;
 use super::upload::StagedReplicas;
@@ -16,8 +13,7 @@ use parking_lot::Mutex;
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
-use tokio::sync::{RwLock, RwLockWriteGuard, oneshot};
-use tokio::time::Instant;
+use tokio::sync::{MutexGuard, RwLock, RwLockWriteGuard, oneshot};
 use tokio_util::sync::CancellationToken;
 use trued_model::id::RepositoryId;
 
@@ -46,9 +42,12 @@ pub(super) struct QueuedPush {
 pub(super) struct Waiter {
     pub(super) push: QueuedPush,
     reply: oneshot::Sender<(QueuedPush, QueueStep)>,
-    /// Identifies the waiter by its address.
-    ticket: Arc<()>,
+    ticket: Ticket,
 }
+
+/// Identifies a waiter by its address.
+#[derive(Clone, Default)]
+pub(super) struct Ticket(Arc<()>);
 
 impl Waiter {
     /// Returns the push to its task.
@@ -75,7 +74,7 @@ pub(super) struct PushQueue {
 }
 
 impl PushQueues {
-    fn get(&self, id: RepositoryId) -> Arc<PushQueue> {
+    pub(super) fn get(&self, id: RepositoryId) -> Arc<PushQueue> {
         let mut queues = self.0.lock();
         queues.get(&id).and_then(Weak::upgrade).unwrap_or_else(|| {
             let queue = Arc::new(PushQueue {
@@ -119,6 +118,22 @@ impl Drop for PushQueue {
 }
 
 impl PushQueue {
+    /// Appends a push. The channel returns it once a batch has handled it.
+    pub(super) fn enqueue(
+        &self,
+        push: QueuedPush,
+    ) -> (Ticket, oneshot::Receiver<(QueuedPush, QueueStep)>) {
+        let (reply, replied) = oneshot::channel();
+        let ticket = Ticket::default();
+        self.waiters.lock().push_back(Waiter { push, reply, ticket: ticket.clone() });
+        (ticket, replied)
+    }
+
+    /// Waits until no batch runs. Only the holder of the guard may run the next.
+    pub(super) async fn turn(&self) -> MutexGuard<'_, ()> {
+        self.turn.lock().await
+    }
+
     /// Removes the pushes that are offered to the next batch, oldest first.
     pub(super) fn take(&self) -> Vec<Waiter> {
         let mut waiters = self.waiters.lock();
@@ -145,54 +160,10 @@ impl PushQueue {
         self.committing.write().await
     }
 
-    fn withdraw(&self, ticket: &Arc<()>) -> Option<QueuedPush> {
+    /// Removes a push, unless a batch has taken it.
+    pub(super) fn withdraw(&self, ticket: &Ticket) -> Option<QueuedPush> {
         let mut waiters = self.waiters.lock();
-        let index = waiters.iter().position(|waiter| Arc::ptr_eq(&waiter.ticket, ticket))?;
+        let index = waiters.iter().position(|waiter| Arc::ptr_eq(&waiter.ticket.0, &ticket.0))?;
         waiters.remove(index).map(|waiter| waiter.push)
-    }
-}
-
-/// Queues a push until a batch has handled it. A push that is in no batch leaves the queue at the
-/// deadline or when its client disconnects. Returns `None` if the task that ran the batch panicked.
-pub(super) async fn submit(
-    coordinator: &Arc<PushCoordinator>,
-    id: RepositoryId,
-    push: QueuedPush,
-    deadline: &mut QueueDeadline<'_>,
-) -> Option<(QueuedPush, QueueStep)> {
-    let queue = coordinator.queues.get(id);
-    let disconnected = push.disconnected.clone();
-    let (reply, mut replied) = oneshot::channel();
-    let ticket = Arc::new(());
-    queue.waiters.lock().push_back(Waiter { push, reply, ticket: Arc::clone(&ticket) });
-
-    let mut in_batch = false;
-    loop {
-        let turn = tokio::select! {
-            biased;
-            result = &mut replied => return result.ok(),
-            _ = disconnected.run_until_cancelled(deadline.passed()), if !in_batch => None,
-            turn = queue.turn.lock() => Some(turn),
-        };
-        // The reply may have arrived just before the turn.
-        match replied.try_recv() {
-            Err(oneshot::error::TryRecvError::Empty) => {}
-            result => return result.ok(),
-        }
-
-        if turn.is_some() && !in_batch {
-            let started = Instant::now();
-            let had_members = batch::run(coordinator, &queue).await;
-            // This task could not watch the lease of a batch that left its own push waiting.
-            if had_members && started.elapsed() > coordinator.settings.lease / 3 {
-                deadline.restart();
-            }
-            continue;
-        }
-        if let Some(push) = queue.withdraw(&ticket) {
-            return Some((push, QueueStep::behind_other_pushes()));
-        }
-        // Another task's batch has taken the push, so wait for that batch to end.
-        in_batch = true;
     }
 }

@@ -4,18 +4,19 @@
 //! is recovered by whichever push finds it. Waiting is bounded and ends with an explanatory
 //! message.
 
-use super::PushCoordinator;
 use super::commands::ReceivePackRequest;
 use super::commit::CommitOutcome;
 use super::deadline::QueueDeadline;
 use super::policy::SymrefTargets;
 use super::policy::hook_context::HookContext;
-use super::queue::{self, QueuedPush};
+use super::queue::QueuedPush;
 use super::queue_step::{Awaited, QueueOutcome, QueueStep};
 use super::upload::discard_staged;
+use super::{PushCoordinator, batch};
 use crate::push_recovery::RecoveryOutcome;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::oneshot;
 use tokio::time::Instant;
 use trued_db::serving::pushes::{self, BlockingPush, barrier};
 use trued_model::Millis;
@@ -56,8 +57,7 @@ pub(super) async fn commit(
             break QueueOutcome::Refused(waiting_for.timed_out(deadline.waited()));
         }
 
-        let Some((returned, step)) = queue::submit(coordinator, id, push, &mut deadline).await
-        else {
+        let Some((returned, step)) = submit(coordinator, id, push, &mut deadline).await else {
             // The batch panicked, possibly after it had committed.
             let results = names.into_iter().map(|name| (name, None)).collect();
             return QueueOutcome::Finished(CommitOutcome::in_doubt(), results);
@@ -112,6 +112,49 @@ pub(super) async fn commit(
         discard_staged(coordinator, id, push.staged.ready);
     }
     outcome
+}
+
+/// Queues a push until a batch has handled it. A push that is in no batch leaves the queue at the
+/// deadline or when its client disconnects. Returns `None` if the task that ran the batch panicked.
+async fn submit(
+    coordinator: &Arc<PushCoordinator>,
+    id: RepositoryId,
+    push: QueuedPush,
+    deadline: &mut QueueDeadline<'_>,
+) -> Option<(QueuedPush, QueueStep)> {
+    let queue = coordinator.queues.get(id);
+    let disconnected = push.disconnected.clone();
+    let (ticket, mut replied) = queue.enqueue(push);
+
+    let mut in_batch = false;
+    loop {
+        let turn = tokio::select! {
+            biased;
+            result = &mut replied => return result.ok(),
+            _ = disconnected.run_until_cancelled(deadline.passed()), if !in_batch => None,
+            turn = queue.turn() => Some(turn),
+        };
+        // The reply may have arrived just before the turn.
+        match replied.try_recv() {
+            Err(oneshot::error::TryRecvError::Empty) => {}
+            result => return result.ok(),
+        }
+
+        if turn.is_some() && !in_batch {
+            let started = Instant::now();
+            let had_members = batch::run(coordinator, &queue).await;
+            // This task could not watch the lease of a batch that left its own push waiting.
+            if had_members && started.elapsed() > coordinator.settings.lease / 3 {
+                deadline.restart();
+            }
+            continue;
+        }
+        if let Some(push) = queue.withdraw(&ticket) {
+            return Some((push, QueueStep::behind_other_pushes()));
+        }
+        // Another task's batch has taken the push, so wait for that batch to end.
+        in_batch = true;
+    }
 }
 
 /// Runs the pre-receive hook for the targets of symbolic refs, and records its rejections.
