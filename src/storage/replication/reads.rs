@@ -51,7 +51,7 @@ use crate::hedge::Hedger;
 use crate::metrics::ReplicaMetrics;
 use crate::replay::ReplayableBody;
 use crate::rule_store::RuleStore;
-use buffer::Patience;
+use buffer::KeepalivePolicy;
 use faults::ReplicaFault;
 use tries::{OpenedTry, TryOutcome};
 
@@ -193,7 +193,7 @@ struct PendingRead<'a> {
     deadline: Instant,
     kind: ReadKind,
     workload: Workload,
-    patience: Patience,
+    keepalive_policy: KeepalivePolicy,
     debug_rules: SelectedRules,
     /// The request's packets, if a debug rule selected the read.
     packets: Vec<String>,
@@ -264,12 +264,15 @@ impl ReadRouter {
             inspect::describe(request, replay.as_ref())
         };
         // A content query may take long, and wait in a queue, before it has any output.
-        let patience =
-            if kind == ReadKind::Content { Patience::WhileAlive } else { Patience::Limited };
+        let keepalive_policy = if kind == ReadKind::Content {
+            KeepalivePolicy::ExtendDeadline
+        } else {
+            KeepalivePolicy::KeepDeadline
+        };
         let mut read = PendingRead {
             kind,
             workload: inspect::workload(kind, replay.as_ref()),
-            patience,
+            keepalive_policy,
             debug_rules,
             packets,
             context,

@@ -29,13 +29,13 @@ pub(super) enum Buffered {
     NoOutput,
 }
 
-/// Whether a try waits for a replica that is alive but has no output yet.
+/// What a try does when a replica sends a keepalive: it is alive, but has no output yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Patience {
-    /// Only until its deadline, because another replica may be faster.
-    Limited,
-    /// Each keepalive postpones its deadline.
-    WhileAlive,
+pub(super) enum KeepalivePolicy {
+    /// The try still ends at its deadline, because another replica may be faster.
+    KeepDeadline,
+    /// The try waits for as long as keepalives arrive.
+    ExtendDeadline,
 }
 
 /// The start of a response.
@@ -51,7 +51,7 @@ pub(super) struct FirstFrame {
 pub(super) async fn skip_keepalives(
     frames: &mut Frames,
     mut until: Instant,
-    patience: Patience,
+    keepalive_policy: KeepalivePolicy,
 ) -> FirstFrame {
     let started = Instant::now();
     let mut alive_for = Duration::ZERO;
@@ -61,7 +61,7 @@ pub(super) async fn skip_keepalives(
             return FirstFrame { frame, alive_for };
         }
         alive_for = started.elapsed();
-        if patience == Patience::WhileAlive {
+        if keepalive_policy == KeepalivePolicy::ExtendDeadline {
             until = until.max(Instant::now() + KEEPALIVE_TIMEOUT);
         }
     }
@@ -144,7 +144,7 @@ mod tests {
         });
         let mut frames: Frames = keepalives.chain(stream::iter([Err(reset())])).boxed();
         let until = Instant::now() + MAX_BUFFER_TIME;
-        let first = skip_keepalives(&mut frames, until, Patience::WhileAlive).await;
+        let first = skip_keepalives(&mut frames, until, KeepalivePolicy::ExtendDeadline).await;
         assert!(first.alive_for >= MAX_BUFFER_TIME * 10);
         assert!(matches!(first.frame, Some(Err(_))));
     }

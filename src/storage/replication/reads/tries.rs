@@ -13,7 +13,7 @@ use trued_model::id::RepositoryId;
 use trued_model::wire::read::{FailureKind, Frame, GitFailure};
 use trued_rpc::{CallError, Frames};
 
-use super::buffer::{Buffered, Patience, buffer_response, skip_keepalives};
+use super::buffer::{Buffered, KeepalivePolicy, buffer_response, skip_keepalives};
 use super::faults::ReplicaFault;
 use super::{PendingRead, ReadRouter, ResponseStream, Round, SMALL_REQUEST_BYTES};
 use crate::debug_rules::DebugEffect;
@@ -144,9 +144,9 @@ impl ReadRouter {
             let outcome = self.finish_call(id, read.workload, &replica, call).await;
             if matches!(outcome, TryOutcome::NoOutput) {
                 round.failures.timeouts.extend(is_fair.then(|| replica.clone()));
-                if was_alive && read.patience == Patience::Limited {
+                if was_alive && read.keepalive_policy == KeepalivePolicy::KeepDeadline {
                     // The request may be as slow on every replica.
-                    read.patience = Patience::WhileAlive;
+                    read.keepalive_policy = KeepalivePolicy::ExtendDeadline;
                     round.has_slow_replica = true;
                 }
             } else if latency.is_some_and(|latency| latency > self.settings.per_try_timeout / 2) {
@@ -192,7 +192,8 @@ impl ReadRouter {
             replica,
         });
         let until = self.try_deadline(read.deadline, is_last);
-        let patience = if is_last { Patience::WhileAlive } else { read.patience };
+        let keepalive_policy =
+            if is_last { KeepalivePolicy::ExtendDeadline } else { read.keepalive_policy };
         let replica = replica.clone();
         let request = read.request;
         let refs = read.refs;
@@ -224,7 +225,7 @@ impl ReadRouter {
                     .agents
                     .read_git(&replica.endpoint, id, request, refs, body, timeout)
                     .await?;
-                let first = skip_keepalives(&mut frames, until, patience).await;
+                let first = skip_keepalives(&mut frames, until, keepalive_policy).await;
                 alive_for = first.alive_for;
                 latency = is_output(first.frame.as_ref()).then(|| sent.elapsed());
                 Ok::<Frames, CallError>(match first.frame {
