@@ -53,7 +53,7 @@ use crate::replay::ReplayableBody;
 use crate::rule_store::RuleStore;
 use buffer::KeepalivePolicy;
 use faults::ReplicaFault;
-use tries::{OpenedTry, TryOutcome};
+use tries::{OpenedTry, TimeLimit, TryOutcome};
 
 pub use context::ReadContext;
 pub use faults::ReplicaFaults;
@@ -183,6 +183,21 @@ struct Round<'a> {
     rejection: Option<Response>,
     /// Likewise, of the last replica that shed the read.
     shed: Option<Response>,
+}
+
+impl Round<'_> {
+    /// Returns the limit for the replica that was just taken. The last one that can be tried gets
+    /// all the time, unless the failures of the others suggest that it will fail too.
+    fn time_limit(&self, read: &PendingRead<'_>) -> TimeLimit {
+        // A streamed body can be sent only once.
+        let can_fail_over = !self.replicas.is_empty()
+            && !read.replay.as_ref().is_some_and(ReplayableBody::is_streamed);
+        if can_fail_over || self.failures.are_shared() {
+            TimeLimit::PerTry
+        } else {
+            TimeLimit::WholeRead
+        }
+    }
 }
 
 /// The state of a request across rounds.
@@ -345,9 +360,7 @@ impl ReadRouter {
                 break;
             }
 
-            // A streamed body can be sent only once.
-            let is_last = round.replicas.is_empty()
-                || read.replay.as_ref().is_some_and(ReplayableBody::is_streamed);
+            let limit = round.time_limit(read);
             let body = read.replay.as_mut().map(ReplayableBody::body);
             if matches!(body, Some(None)) {
                 // The request was too large to buffer, and the previous try consumed it.
@@ -364,10 +377,9 @@ impl ReadRouter {
             }
 
             read.tries += 1;
-            let is_last = is_last && !round.failures.are_shared();
             let opening = match round.backup.take() {
                 Some(backup) => backup,
-                None => self.open(route.id, &replica, read, body.flatten(), is_last),
+                None => self.open(route.id, &replica, read, body.flatten(), limit),
             };
             let (replica, outcome) =
                 self.run_try(route.id, replica, opening, read, &mut round).await;
@@ -491,15 +503,5 @@ impl ReadRouter {
         });
         let indexes = order.preferred.iter().chain(&order.last_resort);
         Ok(indexes.filter_map(|index| route.replicas.get(*index).cloned()).collect())
-    }
-
-    /// Returns the deadline of one try. The last replica gets all remaining time, and others get
-    /// the per-try timeout.
-    fn try_deadline(&self, deadline: Instant, is_last: bool) -> Instant {
-        if is_last {
-            deadline
-        } else {
-            deadline.min(Instant::now() + self.settings.per_try_timeout)
-        }
     }
 }

@@ -50,6 +50,15 @@ impl TryOutcome {
     }
 }
 
+/// How long a try may wait for output.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum TimeLimit {
+    /// The per-try timeout, which leaves time for other replicas.
+    PerTry,
+    /// The deadline of the read, and beyond it while the replica is alive.
+    WholeRead,
+}
+
 /// A try that has reached its first frame, an error or its deadline.
 pub(super) struct OpenedTry {
     replica: ReadReplica,
@@ -97,11 +106,12 @@ impl ReadRouter {
             && let Some(next) = round.replicas.front()
             && is_healthy(next)
         {
-            let is_last = round.replicas.len() == 1;
+            let limit =
+                if round.replicas.len() == 1 { TimeLimit::WholeRead } else { TimeLimit::PerTry };
             let read = &mut *read;
             let start_backup = move || {
                 let body = read.replay.as_mut().and_then(ReplayableBody::body);
-                self.open(id, next, read, body, is_last)
+                self.open(id, next, read, body, limit)
             };
             hedger.race(opening, start_backup, |opened| opened.latency.is_some()).await
         } else {
@@ -184,16 +194,20 @@ impl ReadRouter {
         replica: &ReadReplica,
         read: &PendingRead<'a>,
         body: Option<reqwest::Body>,
-        is_last: bool,
+        limit: TimeLimit,
     ) -> BoxFuture<'a, OpenedTry> {
         self.suspects.record_start(ReplicaRead {
             repository: id,
             workload: read.workload,
             replica,
         });
-        let until = self.try_deadline(read.deadline, is_last);
-        let keepalive_policy =
-            if is_last { KeepalivePolicy::ExtendDeadline } else { read.keepalive_policy };
+        let (until, keepalive_policy) = match limit {
+            TimeLimit::PerTry => {
+                let timeout = Instant::now() + self.settings.per_try_timeout;
+                (read.deadline.min(timeout), read.keepalive_policy)
+            }
+            TimeLimit::WholeRead => (read.deadline, KeepalivePolicy::ExtendDeadline),
+        };
         let replica = replica.clone();
         let request = read.request;
         let refs = read.refs;
