@@ -1,5 +1,8 @@
 //! Routes a read: tries replicas in turn until one responds, then streams that response.
 //!
+//! A round tries each replica at most once, and the [`verdict`] on each failed try decides whether
+//! another round follows.
+//!
 //! A fileserver failure counts toward marking the fileserver offline, and the retry spends retry
 //! budget. A git failure does neither, because the request may have caused it; see
 //! [`super::diagnosis`]. No retry follows the first byte sent to the client.
@@ -23,8 +26,10 @@ mod faults;
 mod inspect;
 mod stream;
 mod tries;
+mod verdict;
 
 use std::collections::VecDeque;
+use std::ops::ControlFlow::{self, Break, Continue};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -35,7 +40,6 @@ use tower::retry::budget::Budget as _;
 use trued_db::serving::routing::{ReadReplica, Route};
 use trued_model::backoff::Backoff;
 use trued_model::debug_rule::ReadKind;
-use trued_model::fleet::Health;
 use trued_model::id::RepositoryId;
 use trued_model::rng::Rng;
 use trued_model::routing_rules::Reader;
@@ -54,6 +58,7 @@ use crate::rule_store::RuleStore;
 use buffer::KeepalivePolicy;
 use faults::ReplicaFault;
 use tries::{OpenedTry, TimeLimit, TryOutcome};
+use verdict::{Outlook, TryCost, Verdict};
 
 pub use context::ReadContext;
 pub use faults::ReplicaFaults;
@@ -170,15 +175,15 @@ struct Response {
 }
 
 /// One pass over the replicas.
-#[derive(Default)]
 struct Round<'a> {
     /// The replicas that remain.
     replicas: VecDeque<ReadReplica>,
     /// A backup request to the first of them, kept because the request that it raced has failed.
     backup: Option<BoxFuture<'a, OpenedTry>>,
     failures: Failures,
-    /// Whether a replica was left although it was alive, so that another round may succeed.
-    has_slow_replica: bool,
+    /// The best outlook of any try so far.
+    outlook: Outlook,
+    next_try: TryCost,
     /// The response of the last replica on which git failed, in case no other serves the read.
     rejection: Option<Response>,
     /// Likewise, of the last replica that shed the read.
@@ -186,6 +191,36 @@ struct Round<'a> {
 }
 
 impl Round<'_> {
+    fn new(replicas: Vec<ReadReplica>, earlier_tries: u32) -> Self {
+        Self {
+            outlook: if replicas.is_empty() { Outlook::Doubtful } else { Outlook::Hopeless },
+            next_try: if earlier_tries == 0 { TryCost::Free } else { TryCost::RetryBudget },
+            replicas: replicas.into(),
+            backup: None,
+            failures: Failures::default(),
+            rejection: None,
+            shed: None,
+        }
+    }
+
+    fn record(&mut self, verdict: Verdict) {
+        self.outlook = self.outlook.max(verdict.outlook);
+        self.next_try = verdict.next_try;
+    }
+
+    /// Records that the request cannot be sent again, so a replica that recovers is of no use.
+    fn record_consumed_body(&mut self) {
+        if self.outlook <= Outlook::MayRecover {
+            self.outlook = Outlook::Hopeless;
+        }
+    }
+
+    /// A backup request has already been sent, and an exhausted budget must not replace git's
+    /// rejection with a vaguer error.
+    fn needs_retry_budget(&self) -> bool {
+        self.next_try == TryCost::RetryBudget && self.backup.is_none() && self.rejection.is_none()
+    }
+
     /// Returns the limit for the replica that was just taken. The last one that can be tried gets
     /// all the time, unless the failures of the others suggest that it will fail too.
     fn time_limit(&self, read: &PendingRead<'_>) -> TimeLimit {
@@ -215,8 +250,6 @@ struct PendingRead<'a> {
     tries: u32,
     /// The authoritative refs, according to the route of the current round.
     refs: Option<RefState>,
-    /// Whether the current round met a failure that may end by itself, such as a restart.
-    may_recover: bool,
     faults: ReplicaFaults,
     /// The error to report instead of `faults`, such as an agent's limit.
     error: Option<ReadError>,
@@ -237,17 +270,18 @@ impl PendingRead<'_> {
         })
     }
 
-    /// Records a failed call. Returns whether the same replica may succeed in another round.
-    fn record_call_error(&mut self, replica: &ReadReplica, error: &CallError) -> bool {
+    fn record_call_error(&mut self, replica: &ReadReplica, error: &CallError) {
         self.faults.record(replica, ReplicaFault::from(error));
         if let Some(message) = error.over_share_message() {
             self.error = Some(ReadError::OverShare(message.to_owned()));
         } else if error.is_busy() {
             self.error = Some(ReadError::Busy);
         }
-        let is_retryable = error.class() == ErrorClass::Retry;
-        self.may_recover |= is_retryable && replica.health != Health::Offline;
-        is_retryable
+    }
+
+    /// Whether the request was too large to buffer, and a try has consumed it.
+    fn is_body_consumed(&self) -> bool {
+        self.replay.as_ref().is_some_and(ReplayableBody::is_consumed)
     }
 
     fn may_try_at(&self, time: Instant) -> bool {
@@ -296,7 +330,6 @@ impl ReadRouter {
             deadline: Instant::now() + self.settings.deadline,
             tries: 0,
             refs: None,
-            may_recover: false,
             faults: ReplicaFaults::default(),
             error: None,
         };
@@ -304,23 +337,27 @@ impl ReadRouter {
         let grace_end = Instant::now() + UNAVAILABLE_GRACE;
         let mut retry = 0;
         loop {
-            read.may_recover = false;
             let current = if route.is_fallback {
                 self.find_current(&route, &context.client).await.map(Arc::new)
             } else {
                 Some(Arc::clone(&route))
             };
-            if let Some(current) = current {
-                if let Some(Response { head, rest }) = self.run_round(&current, &mut read).await? {
-                    return Ok(StartedRead { head, rest, tries: read.tries });
+            let outlook = if let Some(current) = current {
+                match self.run_round(&current, &mut read).await? {
+                    Break(Response { head, rest }) => {
+                        return Ok(StartedRead { head, rest, tries: read.tries });
+                    }
+                    Continue(outlook) => outlook,
                 }
             } else {
                 read.error = Some(ReadError::CurrentRefsUnknown);
-            }
+                Outlook::Doubtful
+            };
 
             let pause = self.rng.jitter(BACKOFF.delay(retry));
             let next_round = Instant::now() + pause;
-            if !read.may_try_at(next_round) || (!read.may_recover && next_round >= grace_end) {
+            let is_worthwhile = outlook > Outlook::Doubtful || next_round < grace_end;
+            if !is_worthwhile || !read.may_try_at(next_round) {
                 return Err(read.give_up(&route));
             }
             tokio::time::sleep(pause).await;
@@ -337,102 +374,130 @@ impl ReadRouter {
         }
     }
 
-    /// Tries each replica at most once. Returns `None` if another round may succeed.
+    /// Tries each replica at most once. Returns the response for the client, or the outlook for
+    /// another round.
     async fn run_round<'a>(
         &'a self,
         route: &Route,
         read: &mut PendingRead<'a>,
-    ) -> Result<Option<Response>, ReadError> {
+    ) -> Result<ControlFlow<Response, Outlook>, ReadError> {
         let replicas = self.order(route, read.context, read.workload)?;
         read.refs = route.refs;
 
-        let mut retryable = replicas.is_empty();
-        let mut is_retry = read.tries > 0;
-        let mut round = Round { replicas: replicas.into(), ..Round::default() };
-        while let Some(replica) = round.replicas.pop_front() {
-            let now = Instant::now();
-            // Two replicas can have the same corruption, so a third is tried too, unless it is
-            // offline.
-            if !read.may_try_at(now)
-                || (round.failures.are_shared()
-                    && !self.health_tracker.snapshot(replica.fileserver, now).may_try)
-            {
-                break;
-            }
-
-            let limit = round.time_limit(read);
-            let body = read.replay.as_mut().map(ReplayableBody::body);
-            if matches!(body, Some(None)) {
-                // The request was too large to buffer, and the previous try consumed it.
-                retryable = false;
-                break;
-            }
-            if std::mem::take(&mut is_retry)
-                && round.rejection.is_none()
-                && round.backup.is_none()
-                && !self.agents.budget().withdraw()
-            {
-                // Retries at an agent's limit also spend the budget, and are no failure.
-                return Err(read.error.take().unwrap_or(ReadError::RetryBudgetExhausted));
-            }
-
-            read.tries += 1;
-            let opening = match round.backup.take() {
-                Some(backup) => backup,
-                None => self.open(route.id, &replica, read, body.flatten(), limit),
-            };
+        let mut round = Round::new(replicas, read.tries);
+        while let Some(replica) = self.next_replica(read, &mut round) {
+            let opening = self.start_try(route.id, &replica, read, &mut round)?;
             let (replica, outcome) =
                 self.run_try(route.id, replica, opening, read, &mut round).await;
-            match outcome {
-                TryOutcome::Served(head) => {
-                    let served = ReplicaRead {
-                        repository: route.id,
-                        workload: read.workload,
-                        replica: &replica,
-                    };
-                    self.suspects.record_served(served, &round.failures);
-                    return Ok(Some(Response { head, rest: Remainder::Complete }));
-                }
-                TryOutcome::Streaming(head, mut stream) => {
-                    stream.failures = round.failures;
-                    return Ok(Some(Response { head, rest: Remainder::Streaming(stream) }));
-                }
-                TryOutcome::GitFailed(head, failure) => {
-                    let response = Response { head, rest: Remainder::Failed(failure.clone()) };
-                    match failure.kind {
-                        FailureKind::BadBody => {
-                            return Err(ReadError::InvalidRequest(failure.reason));
-                        }
-                        FailureKind::InvalidRequest => return Ok(Some(response)),
-                        _ => self.record_git_failure(
-                            route.id, &replica, failure, response, read, &mut round,
-                        ),
-                    }
-                }
-                TryOutcome::NoOutput | TryOutcome::Inconclusive => {
-                    read.faults.record(&replica, ReplicaFault::CallFailed);
-                }
-                TryOutcome::CallFailed(CallError::Rejected(error))
-                    if error.code == RpcErrorCode::BadRequest =>
-                {
-                    return Err(ReadError::InvalidRequest(error.message));
-                }
-                TryOutcome::CallFailed(error) => {
-                    retryable |= read.record_call_error(&replica, &error);
-                    if error.class() == ErrorClass::Fatal {
-                        return Err(read.give_up(route));
-                    }
-                    is_retry = error.class() == ErrorClass::Retry || error.is_fileserver_fault();
-                }
+            match self.judge(route, &replica, outcome, read, &mut round)? {
+                Break(response) => return Ok(Break(response)),
+                Continue(verdict) => round.record(verdict),
             }
         }
 
         self.suspects.record_unserved(route.id, &round.failures);
-        retryable |= round.has_slow_replica;
-        read.may_recover |= round.has_slow_replica;
         // Another round would add load to the replicas that shed the read.
-        let response = round.shed.or(round.rejection);
-        if response.is_some() || retryable { Ok(response) } else { Err(read.give_up(route)) }
+        match round.shed.or(round.rejection) {
+            Some(response) => Ok(Break(response)),
+            None if round.outlook == Outlook::Hopeless => Err(read.give_up(route)),
+            None => Ok(Continue(round.outlook)),
+        }
+    }
+
+    /// Takes the replica to try next, or returns `None` if the round is over.
+    fn next_replica(&self, read: &PendingRead<'_>, round: &mut Round<'_>) -> Option<ReadReplica> {
+        let replica = round.replicas.pop_front()?;
+        let now = Instant::now();
+        if !read.may_try_at(now) {
+            return None;
+        }
+        // Two replicas can have the same corruption, so a third is tried too, unless it is offline.
+        if round.failures.are_shared()
+            && !self.health_tracker.snapshot(replica.fileserver, now).may_try
+        {
+            return None;
+        }
+        if read.is_body_consumed() {
+            round.record_consumed_body();
+            return None;
+        }
+        Some(replica)
+    }
+
+    /// Pays for a try, and returns its request: the backup request, if one is under way.
+    fn start_try<'a>(
+        &'a self,
+        id: RepositoryId,
+        replica: &ReadReplica,
+        read: &mut PendingRead<'a>,
+        round: &mut Round<'a>,
+    ) -> Result<BoxFuture<'a, OpenedTry>, ReadError> {
+        if round.needs_retry_budget() && !self.agents.budget().withdraw() {
+            // Retries at an agent's limit also spend the budget, and are no failure.
+            return Err(read.error.take().unwrap_or(ReadError::RetryBudgetExhausted));
+        }
+        read.tries += 1;
+        let limit = round.time_limit(read);
+        let body = read.replay.as_mut().and_then(ReplayableBody::body);
+        Ok(round.backup.take().unwrap_or_else(|| self.open(id, replica, read, body, limit)))
+    }
+
+    /// Records the outcome of a try. Returns the response for the client, or the verdict if the
+    /// read goes on. Fails if no replica could do better.
+    fn judge(
+        &self,
+        route: &Route,
+        replica: &ReadReplica,
+        outcome: TryOutcome,
+        read: &mut PendingRead<'_>,
+        round: &mut Round<'_>,
+    ) -> Result<ControlFlow<Response, Verdict>, ReadError> {
+        match outcome {
+            TryOutcome::Served(head) => {
+                let served = ReplicaRead { repository: route.id, workload: read.workload, replica };
+                self.suspects.record_served(served, &round.failures);
+                Ok(Break(Response { head, rest: Remainder::Complete }))
+            }
+            TryOutcome::Streaming(head, mut stream) => {
+                stream.failures = std::mem::take(&mut round.failures);
+                Ok(Break(Response { head, rest: Remainder::Streaming(stream) }))
+            }
+            TryOutcome::GitFailed(head, failure) => {
+                let response = Response { head, rest: Remainder::Failed(failure.clone()) };
+                match failure.kind {
+                    FailureKind::BadBody => Err(ReadError::InvalidRequest(failure.reason)),
+                    FailureKind::InvalidRequest => Ok(Break(response)),
+                    _ => {
+                        self.record_git_failure(route.id, replica, failure, response, read, round);
+                        Ok(Continue(Verdict::FAIL_OVER))
+                    }
+                }
+            }
+            TryOutcome::NoOutput { was_alive: true }
+                if read.keepalive_policy == KeepalivePolicy::KeepDeadline =>
+            {
+                read.faults.record(replica, ReplicaFault::CallFailed);
+                // The request may be as slow on every replica.
+                read.keepalive_policy = KeepalivePolicy::ExtendDeadline;
+                Ok(Continue(Verdict::SLOW))
+            }
+            TryOutcome::NoOutput { .. } | TryOutcome::Inconclusive => {
+                read.faults.record(replica, ReplicaFault::CallFailed);
+                Ok(Continue(Verdict::FAIL_OVER))
+            }
+            TryOutcome::CallFailed(CallError::Rejected(error))
+                if error.code == RpcErrorCode::BadRequest =>
+            {
+                Err(ReadError::InvalidRequest(error.message))
+            }
+            TryOutcome::CallFailed(error) => {
+                read.record_call_error(replica, &error);
+                if error.class() == ErrorClass::Fatal {
+                    return Err(read.give_up(route));
+                }
+                Ok(Continue(Verdict::of_call(&error, replica.health)))
+            }
+        }
     }
 
     /// Records a failure of git after which another replica may succeed.

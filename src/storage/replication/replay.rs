@@ -86,6 +86,11 @@ impl ReplayableBody {
         self.rest.is_some()
     }
 
+    /// Whether the body was streamed to a try, and cannot be sent again.
+    pub fn is_consumed(&self) -> bool {
+        self.rest.is_none() && self.buffered.is_none()
+    }
+
     /// Returns the body for one try, or `None` if it was streamed and is already consumed.
     pub fn body(&mut self) -> Option<reqwest::Body> {
         if let Some(rest) = self.rest.take() {

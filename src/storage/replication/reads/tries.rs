@@ -29,7 +29,10 @@ pub(super) enum TryOutcome {
     Streaming(Vec<Bytes>, Box<ResponseStream>),
     GitFailed(Vec<Bytes>, GitFailure),
     /// The agent responded, but git had no output in time.
-    NoOutput,
+    NoOutput {
+        /// Whether the agent sent keepalives.
+        was_alive: bool,
+    },
     /// A timeout or transport error that the request may have caused.
     Inconclusive,
     CallFailed(CallError),
@@ -43,7 +46,7 @@ impl TryOutcome {
             Self::Served(head) => format!("served {} bytes", size(head)),
             Self::Streaming(head, _) => format!("streaming after {} bytes", size(head)),
             Self::GitFailed(_, failure) => format!("git failed: {}", failure.reason),
-            Self::NoOutput => "no output".to_owned(),
+            Self::NoOutput { .. } => "no output".to_owned(),
             Self::Inconclusive => "no response".to_owned(),
             Self::CallFailed(error) => error.to_string(),
         }
@@ -148,17 +151,11 @@ impl ReadRouter {
         let outcome = if let Some(call) = call {
             // The time that a live replica worked does not count against the other replicas.
             read.deadline += call.alive_for;
-            let was_alive = !call.alive_for.is_zero();
             let had_time = !call.delayed && call.timeout >= self.settings.per_try_timeout / 2;
             let is_fair = had_time && call.small_request;
             let outcome = self.finish_call(id, read.workload, &replica, call).await;
-            if matches!(outcome, TryOutcome::NoOutput) {
+            if matches!(outcome, TryOutcome::NoOutput { .. }) {
                 round.failures.timeouts.extend(is_fair.then(|| replica.clone()));
-                if was_alive && read.keepalive_policy == KeepalivePolicy::KeepDeadline {
-                    // The request may be as slow on every replica.
-                    read.keepalive_policy = KeepalivePolicy::ExtendDeadline;
-                    round.has_slow_replica = true;
-                }
             } else if latency.is_some_and(|latency| latency > self.settings.per_try_timeout / 2) {
                 // This replica was slow too, so the request explains the timeouts.
                 round.failures.timeouts.clear();
@@ -272,7 +269,13 @@ impl ReadRouter {
         call: AgentCall,
     ) -> TryOutcome {
         let AgentCall {
-            mut request_guard, small_request, delayed, timeout, until, response, ..
+            mut request_guard,
+            small_request,
+            delayed,
+            timeout,
+            until,
+            alive_for,
+            response,
         } = call;
         let buffered = match response {
             Ok(frames) => buffer_response(frames, until).await,
@@ -312,7 +315,7 @@ impl ReadRouter {
             }
             Ok(Buffered::NoOutput) => {
                 self.metrics.count_read_attempt("git-timed-out");
-                TryOutcome::NoOutput
+                TryOutcome::NoOutput { was_alive: !alive_for.is_zero() }
             }
             Err(error) => {
                 self.metrics.count_read_attempt(error.metric_label());
