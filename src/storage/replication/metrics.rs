@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use trued_model::ByteSize;
+use trued_rpc::CallError;
 use trued_runtime::telemetry::metrics::{MetricSet, Registry, gauge_value};
 
 use crate::request_tally::{Circumstances, RequestTally};
@@ -14,6 +15,49 @@ const PUSH_DURATION_BUCKETS: [f64; 9] =
     [0.01, 0.04, 0.16, 0.64, 2.56, 10.24, 40.96, 163.84, 655.36];
 /// The largest batch has 64 pushes.
 const BATCH_SIZE_BUCKETS: [f64; 7] = [1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0];
+
+/// How a read ended on one replica.
+#[derive(Debug, Clone, Copy)]
+pub enum ReadTryLabel<'a> {
+    /// The replica has served the read, or is streaming it.
+    Started,
+    /// The agent has shed the read.
+    Overloaded,
+    GitFailed,
+    GitTimedOut,
+    /// A debug rule kept the request from being sent.
+    Injected,
+    CallFailed(&'a CallError),
+}
+
+impl ReadTryLabel<'_> {
+    const fn as_str(self) -> &'static str {
+        match self {
+            Self::Started => "started",
+            Self::Overloaded => "overloaded",
+            Self::GitFailed => "git-failed",
+            Self::GitTimedOut => "git-timed-out",
+            Self::Injected => "injected",
+            Self::CallFailed(error) => error.metric_label(),
+        }
+    }
+}
+
+/// Whether a backup request was faster than the request that it raced.
+#[derive(Debug, Clone, Copy)]
+pub enum HedgeLabel {
+    Won,
+    Lost,
+}
+
+impl HedgeLabel {
+    const fn as_str(self) -> &'static str {
+        match self {
+            Self::Won => "won",
+            Self::Lost => "lost",
+        }
+    }
+}
 
 trued_runtime::metrics! {
     /// How the replicas and their fileservers respond to one router's reads.
@@ -36,12 +80,12 @@ trued_runtime::metrics! {
 }
 
 impl ReplicaMetrics {
-    pub fn count_read_attempt(&self, outcome: &'static str) {
-        self.tries.with([outcome]).inc();
+    pub fn count_read_attempt(&self, outcome: ReadTryLabel<'_>) {
+        self.tries.with([outcome.as_str()]).inc();
     }
 
-    pub fn count_hedge(&self, outcome: &'static str) {
-        self.hedges.with([outcome]).inc();
+    pub fn count_hedge(&self, outcome: HedgeLabel) {
+        self.hedges.with([outcome.as_str()]).inc();
     }
 
     pub fn count_demotion(&self) {
@@ -50,6 +94,45 @@ impl ReplicaMetrics {
 
     pub fn set_offline_count(&self, count: usize) {
         self.offline.set(gauge_value(count));
+    }
+}
+
+/// How the upload of a pack to one replica ended.
+#[derive(Debug, Clone, Copy)]
+pub enum UploadLabel<'a> {
+    Ready,
+    /// The push did not wait any longer for the replica.
+    Late,
+    CallFailed(&'a CallError),
+}
+
+impl UploadLabel<'_> {
+    const fn as_str(self) -> &'static str {
+        match self {
+            Self::Ready => "ready",
+            Self::Late => "late",
+            Self::CallFailed(error) => error.metric_label(),
+        }
+    }
+}
+
+/// What became of one replica's vote.
+#[derive(Debug, Clone, Copy)]
+pub enum VoteLabel {
+    Counted,
+    /// The replica does not have the authoritative checksum.
+    Diverged,
+    /// The replica did not respond.
+    Lost,
+}
+
+impl VoteLabel {
+    const fn as_str(self) -> &'static str {
+        match self {
+            Self::Counted => "counted",
+            Self::Diverged => "diverged",
+            Self::Lost => "lost",
+        }
     }
 }
 
@@ -128,15 +211,13 @@ impl PushMetrics {
         self.tally.count(RequestKind::Push, outcome, circumstances);
     }
 
-    /// Counts a pack upload to one replica. The outcome is `ready`, `late` or the RPC error label.
-    pub fn uploaded(&self, outcome: &str) {
-        self.series.uploads.with([outcome]).inc();
+    /// Counts a pack upload to one replica.
+    pub fn uploaded(&self, outcome: UploadLabel<'_>) {
+        self.series.uploads.with([outcome.as_str()]).inc();
     }
 
-    /// Counts votes of one kind: `counted`, `diverged` (not the authoritative checksum) or `lost`
-    /// (no response).
-    pub fn count_votes(&self, vote: &str, count: usize) {
-        self.series.votes.with([vote]).inc_by(count as u64);
+    pub fn count_votes(&self, vote: VoteLabel, count: usize) {
+        self.series.votes.with([vote.as_str()]).inc_by(count as u64);
     }
 
     pub fn quorum_missed(&self) {

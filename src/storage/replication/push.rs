@@ -9,7 +9,7 @@
 
 use crate::failure_detector::{LocalHealth, RequestOutcome};
 use crate::health_tracker::HealthTracker;
-use crate::metrics::PushMetrics;
+use crate::metrics::{PushMetrics, UploadLabel};
 use crate::push_recovery::{PushRecovery, RecoveryOutcome, RecoveryTimeouts};
 use bytes::Bytes;
 use std::sync::{Arc, OnceLock};
@@ -198,8 +198,8 @@ impl PushCoordinator {
     }
 
     /// Records the result of a push request to a replica in the metrics and the health tracker.
-    fn record_try(&self, replica: &PushReplica, metric_label: &str, outcome: RequestOutcome) {
-        self.metrics.uploaded(metric_label);
+    fn record_try(&self, replica: &PushReplica, label: UploadLabel<'_>, outcome: RequestOutcome) {
+        self.metrics.uploaded(label);
         if let Some(health_tracker) = self.health_tracker.get() {
             health_tracker.begin(replica.id, &replica.endpoint).end(outcome);
         }

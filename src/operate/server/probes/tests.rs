@@ -12,7 +12,7 @@ use trued_model::fleet::{Availability, Health};
 use trued_model::goal::{GoalState, GoalStatus, Severity};
 use trued_model::grant::Role;
 use trued_model::traffic::{CacheResult, TrafficStatus};
-use trued_replication::metrics::{PushMetrics, ReplicaMetrics};
+use trued_replication::metrics::{PushMetrics, ReadTryLabel, ReplicaMetrics, VoteLabel};
 use trued_router::metrics::{RouterMetrics, SshMetrics};
 use trued_router::outcome::RequestOutcome;
 use trued_runtime::process_metrics;
@@ -67,12 +67,12 @@ fn exposed() -> String {
     let unknown = trued_replication::request_tally::Circumstances::default();
     router.count_read(RequestOutcome::Served, unknown);
     router.count_route_lookup("sql");
-    replicas.count_read_attempt("started");
-    replicas.count_read_attempt("failed");
+    replicas.count_read_attempt(ReadTryLabel::Started);
+    replicas.count_read_attempt(ReadTryLabel::GitFailed);
     router.observe_first_byte(second);
     pushes.completed("committed", unknown, ByteSize::new(1), second);
-    pushes.count_votes("counted", 3);
-    pushes.count_votes("late", 1);
+    pushes.count_votes(VoteLabel::Counted, 3);
+    pushes.count_votes(VoteLabel::Lost, 1);
     registry.text()
 }
 

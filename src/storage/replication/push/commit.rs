@@ -9,6 +9,7 @@
 
 use super::upload::{PushParticipant, StagedReplicas};
 use super::{DATABASE_BEHIND_MESSAGE, PushCoordinator, quorum_advice};
+use crate::metrics::VoteLabel;
 use crate::push_recovery::RecoveryOutcome;
 use crate::stragglers::StragglerWait;
 use futures::StreamExt as _;
@@ -134,9 +135,9 @@ impl PushTransaction<'_> {
         diverged: &[FileserverId],
     ) {
         let metrics = &self.coordinator.metrics;
-        metrics.count_votes("counted", agreeing);
-        metrics.count_votes("diverged", diverged.len());
-        metrics.count_votes("lost", ballots.len() - agreeing - diverged.len());
+        metrics.count_votes(VoteLabel::Counted, agreeing);
+        metrics.count_votes(VoteLabel::Diverged, diverged.len());
+        metrics.count_votes(VoteLabel::Lost, ballots.len() - agreeing - diverged.len());
     }
 
     fn handle(&self) -> PushHandle {

@@ -14,6 +14,7 @@ use super::snapshot::PushSnapshot;
 use super::{PushCoordinator, PushSettings, quorum_advice};
 use crate::failure_detector::RequestOutcome;
 use crate::fanout::{ReplicaSink, replica_sink};
+use crate::metrics::UploadLabel;
 use bytes::Bytes;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
@@ -322,7 +323,11 @@ impl PackUpload {
             self.participants.values().filter(|participant| !responded(participant.replica.id));
         for participant in late {
             // The replica did respond at first, and a slow disk is not an outage.
-            coordinator.record_try(&participant.replica, "late", RequestOutcome::Inconclusive);
+            coordinator.record_try(
+                &participant.replica,
+                UploadLabel::Late,
+                RequestOutcome::Inconclusive,
+            );
         }
         for (id, error) in failed {
             tracing::info!(error = with_causes(error), fileserver.id = %id, "replica excluded from push");
@@ -489,10 +494,14 @@ fn record_result(
 ) -> UploadResult {
     match &result {
         // Count success only now: an agent that responds but cannot store a pack has not recovered.
-        Ok(_) => coordinator.record_try(replica, "ready", RequestOutcome::Success),
+        Ok(_) => coordinator.record_try(replica, UploadLabel::Ready, RequestOutcome::Success),
         // A client disconnect is indistinguishable from a fileserver failure here.
         Err(error) => {
-            coordinator.record_try(replica, error.metric_label(), RequestOutcome::Inconclusive);
+            coordinator.record_try(
+                replica,
+                UploadLabel::CallFailed(error),
+                RequestOutcome::Inconclusive,
+            );
         }
     }
     (replica.id, result)
@@ -594,7 +603,7 @@ async fn begin_ingests(
         }
         let QuorumResponses { successes: ingests, late } = await_quorum(requests, needed).await;
         for replica in late.into_iter().filter_map(|index| snapshot.writable.get(index)) {
-            coordinator.record_try(replica, "late", RequestOutcome::Failure);
+            coordinator.record_try(replica, UploadLabel::Late, RequestOutcome::Failure);
         }
 
         let errors = std::mem::take(&mut *errors.lock());
@@ -639,7 +648,7 @@ async fn begin_ingest(
             } else {
                 RequestOutcome::Inconclusive
             };
-            coordinator.record_try(replica, error.metric_label(), outcome);
+            coordinator.record_try(replica, UploadLabel::CallFailed(&error), outcome);
             // A client at its share retries, and would flood the log.
             if error.over_share_message().is_none() {
                 trued_runtime::warn_or_info!(

@@ -21,6 +21,7 @@ use crate::diagnosis::{Failures, ReplicaRead, Workload};
 use crate::failure_detector::RequestOutcome;
 use crate::health_tracker::RequestGuard;
 use crate::hedge::Race;
+use crate::metrics::{HedgeLabel, ReadTryLabel};
 use crate::replay::ReplayableBody;
 
 /// The result of one try.
@@ -125,14 +126,14 @@ impl ReadRouter {
         let OpenedTry { replica, effect, latency, call } = match race {
             Race::Primary(opened, backup) => {
                 if backup.is_some() {
-                    self.metrics.count_hedge("lost");
+                    self.metrics.count_hedge(HedgeLabel::Lost);
                 }
                 // The backup is still needed only if the primary produced no output.
                 round.backup = backup.filter(|_| opened.latency.is_none());
                 opened
             }
             Race::Backup(opened) => {
-                self.metrics.count_hedge("won");
+                self.metrics.count_hedge(HedgeLabel::Won);
                 // An injected delay does not count against the fileserver.
                 lost_race = read.debug_rules.effect(&primary.endpoint.name).delay.is_zero();
                 // The primary has not failed, so it remains available if the backup does.
@@ -162,7 +163,7 @@ impl ReadRouter {
             }
             outcome
         } else {
-            self.metrics.count_read_attempt("injected");
+            self.metrics.count_read_attempt(ReadTryLabel::Injected);
             TryOutcome::Inconclusive
         };
         if lost_race && matches!(outcome, TryOutcome::Served(_) | TryOutcome::Streaming(..)) {
@@ -283,12 +284,12 @@ impl ReadRouter {
         };
         match buffered {
             Ok(Buffered::Exited(head, Ok(()))) => {
-                self.metrics.count_read_attempt("started");
+                self.metrics.count_read_attempt(ReadTryLabel::Started);
                 request_guard.end(RequestOutcome::Success);
                 TryOutcome::Served(head)
             }
             Ok(Buffered::Streaming(head, frames)) => {
-                self.metrics.count_read_attempt("started");
+                self.metrics.count_read_attempt(ReadTryLabel::Started);
                 request_guard.end(RequestOutcome::Success);
                 let replica = replica.clone();
                 let failures = Failures::default();
@@ -310,15 +311,17 @@ impl ReadRouter {
                     self.suspects.record_hang(ReplicaRead { repository: id, workload, replica });
                 }
                 let is_shed = failure.kind == FailureKind::Overloaded;
-                self.metrics.count_read_attempt(if is_shed { "overloaded" } else { "git-failed" });
+                let label =
+                    if is_shed { ReadTryLabel::Overloaded } else { ReadTryLabel::GitFailed };
+                self.metrics.count_read_attempt(label);
                 TryOutcome::GitFailed(head, failure)
             }
             Ok(Buffered::NoOutput) => {
-                self.metrics.count_read_attempt("git-timed-out");
+                self.metrics.count_read_attempt(ReadTryLabel::GitTimedOut);
                 TryOutcome::NoOutput { was_alive: !alive_for.is_zero() }
             }
             Err(error) => {
-                self.metrics.count_read_attempt(error.metric_label());
+                self.metrics.count_read_attempt(ReadTryLabel::CallFailed(&error));
                 tracing::debug!(
                     repository.id = id.0,
                     fileserver.name = replica.endpoint.name,
