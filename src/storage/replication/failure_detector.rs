@@ -36,7 +36,7 @@ impl Default for FailureDetector {
 
 /// The result of a request, as evidence of the fileserver's health.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum RequestOutcome {
+pub enum CallOutcome {
     Success,
     /// The request failed because of the fileserver.
     Failure,
@@ -75,14 +75,14 @@ impl FailureDetector {
     }
 
     /// Records the result of a request. Returns whether the health changed.
-    pub fn end(&mut self, outcome: RequestOutcome, role: RequestRole) -> bool {
+    pub fn end(&mut self, outcome: CallOutcome, role: RequestRole) -> bool {
         let previous = self.health;
         if role == RequestRole::Probe {
             self.probe = false;
         }
         match outcome {
-            RequestOutcome::Success => *self = Self::default(),
-            RequestOutcome::Failure => {
+            CallOutcome::Success => *self = Self::default(),
+            CallOutcome::Failure => {
                 self.failures = self.failures.saturating_add(1);
                 // One failure is enough to end a probation.
                 if self.failures >= FAILURE_THRESHOLD || self.health != LocalHealth::Online {
@@ -90,7 +90,7 @@ impl FailureDetector {
                     self.probe = false;
                 }
             }
-            RequestOutcome::Inconclusive => {}
+            CallOutcome::Inconclusive => {}
         }
         previous != self.health
     }
@@ -122,7 +122,7 @@ mod tests {
     fn offline() -> FailureDetector {
         let mut detector = FailureDetector::default();
         for _ in 0..FAILURE_THRESHOLD {
-            detector.end(RequestOutcome::Failure, Regular);
+            detector.end(CallOutcome::Failure, Regular);
         }
         detector
     }
@@ -131,16 +131,16 @@ mod tests {
     fn three_consecutive_failures_mark_offline() {
         let mut detector = FailureDetector::default();
         assert!(
-            !detector.end(RequestOutcome::Failure, Regular)
-                && !detector.end(RequestOutcome::Failure, Regular)
+            !detector.end(CallOutcome::Failure, Regular)
+                && !detector.end(CallOutcome::Failure, Regular)
         );
-        detector.end(RequestOutcome::Success, Regular);
+        detector.end(CallOutcome::Success, Regular);
         assert!(
-            !detector.end(RequestOutcome::Failure, Regular)
-                && !detector.end(RequestOutcome::Failure, Regular)
+            !detector.end(CallOutcome::Failure, Regular)
+                && !detector.end(CallOutcome::Failure, Regular)
         );
-        detector.end(RequestOutcome::Inconclusive, Regular);
-        assert!(detector.end(RequestOutcome::Failure, Regular));
+        detector.end(CallOutcome::Inconclusive, Regular);
+        assert!(detector.end(CallOutcome::Failure, Regular));
         assert_eq!(detector.health(), LocalHealth::Offline);
         assert!(!detector.may_try());
     }
@@ -151,11 +151,11 @@ mod tests {
         assert!(detector.record_heartbeat(true) && detector.may_try());
         assert_eq!(detector.begin(), Probe);
         assert!(!detector.may_try() && detector.begin() == Regular, "only one probe at a time");
-        assert!(detector.end(RequestOutcome::Failure, Probe));
+        assert!(detector.end(CallOutcome::Failure, Probe));
         assert_eq!(detector.health(), LocalHealth::Offline);
         detector.record_heartbeat(true);
         let probe = detector.begin();
-        assert!(detector.end(RequestOutcome::Success, probe));
+        assert!(detector.end(CallOutcome::Success, probe));
         assert_eq!(detector, FailureDetector::default());
     }
 
@@ -164,7 +164,7 @@ mod tests {
         let mut detector = offline();
         detector.record_heartbeat(true);
         let probe = detector.begin();
-        assert!(!detector.end(RequestOutcome::Inconclusive, probe));
+        assert!(!detector.end(CallOutcome::Inconclusive, probe));
         assert!(detector.may_try());
         assert!(detector.record_heartbeat(false), "a failed heartbeat ends probation");
     }
@@ -173,7 +173,7 @@ mod tests {
     fn any_success_restores_online() {
         let mut detector = offline();
         assert!(
-            detector.end(RequestOutcome::Success, Regular),
+            detector.end(CallOutcome::Success, Regular),
             "for example a long clone that started earlier"
         );
         assert_eq!(detector.health(), LocalHealth::Online);
@@ -195,11 +195,11 @@ mod tests {
                     }
                     1 => if let Some(role) = running.pop() {
                         let outcome =
-                            if flag { RequestOutcome::Success } else { RequestOutcome::Failure };
+                            if flag { CallOutcome::Success } else { CallOutcome::Failure };
                         detector.end(outcome, role);
                     },
                     2 => if let Some(role) = running.pop() {
-                        detector.end(RequestOutcome::Inconclusive, role);
+                        detector.end(CallOutcome::Inconclusive, role);
                     },
                     _ => { detector.record_heartbeat(flag); }
                 }

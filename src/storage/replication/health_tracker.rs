@@ -26,7 +26,7 @@ use trued_runtime::periodic::Ticker;
 use trued_runtime::telemetry::with_causes;
 
 use crate::balancer::FileserverSnapshot;
-use crate::failure_detector::{FailureDetector, LocalHealth, RequestOutcome, RequestRole};
+use crate::failure_detector::{CallOutcome, FailureDetector, LocalHealth, RequestRole};
 use crate::metrics::ReplicaMetrics;
 
 /// Interval between heartbeats to an offline fileserver.
@@ -159,20 +159,20 @@ impl HealthTracker {
     fn record_outcome(
         &self,
         fileserver: FileserverId,
-        outcome: RequestOutcome,
+        outcome: CallOutcome,
         role: RequestRole,
         now: Instant,
     ) {
         let mut states = self.states.lock();
         let Some(state) = states.get_mut(&fileserver) else { return };
         let changed = state.detector.end(outcome, role);
-        if outcome == RequestOutcome::Success {
+        if outcome == CallOutcome::Success {
             state.lost_races = 0;
         }
-        if outcome != RequestOutcome::Inconclusive {
+        if outcome != CallOutcome::Inconclusive {
             // Report nothing about a fileserver that has failed but is not yet offline.
-            let undecided = outcome == RequestOutcome::Failure
-                && state.detector.health() == LocalHealth::Online;
+            let undecided =
+                outcome == CallOutcome::Failure && state.detector.health() == LocalHealth::Online;
             state.observed_at = (!undecided).then_some(now);
         }
         if changed {
@@ -206,7 +206,7 @@ impl HealthTracker {
                 state.demoted_until = Some(now + DEMOTED_FOR);
                 // `record_outcome` takes the lock again.
                 drop(states);
-                self.record_outcome(fileserver, RequestOutcome::Failure, RequestRole::Regular, now);
+                self.record_outcome(fileserver, CallOutcome::Failure, RequestRole::Regular, now);
             }
             return;
         }
@@ -271,7 +271,7 @@ fn log_transition(state: &FileserverState) {
 
 impl RequestGuard {
     /// Records the request's outcome, unless one was already recorded.
-    pub fn end(&mut self, outcome: RequestOutcome) {
+    pub fn end(&mut self, outcome: CallOutcome) {
         if !self.recorded {
             self.recorded = true;
             self.tracker.record_outcome(self.fileserver, outcome, self.role, Instant::now());
@@ -283,7 +283,7 @@ impl RequestGuard {
         self.recorded = true;
         self.tracker.record_outcome(
             self.fileserver,
-            RequestOutcome::Failure,
+            CallOutcome::Failure,
             RequestRole::Regular,
             Instant::now(),
         );
@@ -292,7 +292,7 @@ impl RequestGuard {
 
 impl Drop for RequestGuard {
     fn drop(&mut self) {
-        self.end(RequestOutcome::Inconclusive);
+        self.end(CallOutcome::Inconclusive);
         if let Some(state) = self.tracker.states.lock().get_mut(&self.fileserver) {
             state.running -= 1;
         }
@@ -357,7 +357,7 @@ mod tests {
             };
             for _ in 0..LOST_RACES_THRESHOLD {
                 lose();
-                tracker.begin(id, &replica.endpoint).end(RequestOutcome::Success);
+                tracker.begin(id, &replica.endpoint).end(CallOutcome::Success);
             }
             assert!(!snapshot().busy && tracker.heartbeat_targets().is_empty());
             (0..LOST_RACES_THRESHOLD).for_each(|_| lose());
@@ -383,13 +383,13 @@ mod tests {
                 .map(|observation| observation.online)
                 .collect::<Vec<_>>()
         };
-        tracker.begin(replica.fileserver, &replica.endpoint).end(RequestOutcome::Success);
+        tracker.begin(replica.fileserver, &replica.endpoint).end(CallOutcome::Success);
         assert_eq!(reported(), [true]);
         for _ in 1..FAILURE_THRESHOLD {
-            tracker.begin(replica.fileserver, &replica.endpoint).end(RequestOutcome::Failure);
+            tracker.begin(replica.fileserver, &replica.endpoint).end(CallOutcome::Failure);
             assert!(reported().is_empty());
         }
-        tracker.begin(replica.fileserver, &replica.endpoint).end(RequestOutcome::Failure);
+        tracker.begin(replica.fileserver, &replica.endpoint).end(CallOutcome::Failure);
         assert_eq!(reported(), [false]);
     }
 
@@ -408,14 +408,14 @@ mod tests {
                 .collect::<Vec<_>>()
         };
         for _ in 0..FAILURE_THRESHOLD {
-            tracker.begin(replica.fileserver, &replica.endpoint).end(RequestOutcome::Failure);
+            tracker.begin(replica.fileserver, &replica.endpoint).end(CallOutcome::Failure);
         }
         tracker.record_heartbeat(id, None, after(20));
         assert_eq!(reported(after(21)), [false], "a failed heartbeat is reported as offline");
         tracker.record_heartbeat(id, Some(0), after(29));
         assert_eq!(tracker.snapshot(id, after(31)).health, LocalHealth::Probation);
         assert!(reported(after(31)).is_empty());
-        tracker.record_outcome(id, RequestOutcome::Failure, RequestRole::Probe, after(40));
+        tracker.record_outcome(id, CallOutcome::Failure, RequestRole::Probe, after(40));
         tracker.record_heartbeat(id, Some(0), after(41));
         assert_eq!(
             reported(after(42)),

@@ -7,7 +7,7 @@
 //! A client disconnect cancels a push that is not yet open; an open push always runs to completion.
 //! An unknown outcome is never reported as `ok`. The caller is responsible for authorization.
 
-use crate::failure_detector::{LocalHealth, RequestOutcome};
+use crate::failure_detector::{CallOutcome, LocalHealth};
 use crate::health_tracker::HealthTracker;
 use crate::metrics::{PushMetrics, UploadLabel};
 use crate::push_recovery::{PushRecovery, RecoveryOutcome, RecoveryTimeouts};
@@ -198,7 +198,7 @@ impl PushCoordinator {
     }
 
     /// Records the result of a push request to a replica in the metrics and the health tracker.
-    fn record_try(&self, replica: &PushReplica, label: UploadLabel<'_>, outcome: RequestOutcome) {
+    fn record_try(&self, replica: &PushReplica, label: UploadLabel<'_>, outcome: CallOutcome) {
         self.metrics.uploaded(label);
         if let Some(health_tracker) = self.health_tracker.get() {
             health_tracker.begin(replica.id, &replica.endpoint).end(outcome);

@@ -12,7 +12,7 @@
 
 use super::snapshot::PushSnapshot;
 use super::{PushCoordinator, PushSettings, quorum_advice};
-use crate::failure_detector::RequestOutcome;
+use crate::failure_detector::CallOutcome;
 use crate::fanout::{ReplicaSink, replica_sink};
 use crate::metrics::UploadLabel;
 use bytes::Bytes;
@@ -326,7 +326,7 @@ impl PackUpload {
             coordinator.record_try(
                 &participant.replica,
                 UploadLabel::Late,
-                RequestOutcome::Inconclusive,
+                CallOutcome::Inconclusive,
             );
         }
         for (id, error) in failed {
@@ -494,13 +494,13 @@ fn record_result(
 ) -> UploadResult {
     match &result {
         // Count success only now: an agent that responds but cannot store a pack has not recovered.
-        Ok(_) => coordinator.record_try(replica, UploadLabel::Ready, RequestOutcome::Success),
+        Ok(_) => coordinator.record_try(replica, UploadLabel::Ready, CallOutcome::Success),
         // A client disconnect is indistinguishable from a fileserver failure here.
         Err(error) => {
             coordinator.record_try(
                 replica,
                 UploadLabel::CallFailed(error),
-                RequestOutcome::Inconclusive,
+                CallOutcome::Inconclusive,
             );
         }
     }
@@ -603,7 +603,7 @@ async fn begin_ingests(
         }
         let QuorumResponses { successes: ingests, late } = await_quorum(requests, needed).await;
         for replica in late.into_iter().filter_map(|index| snapshot.writable.get(index)) {
-            coordinator.record_try(replica, UploadLabel::Late, RequestOutcome::Failure);
+            coordinator.record_try(replica, UploadLabel::Late, CallOutcome::Failure);
         }
 
         let errors = std::mem::take(&mut *errors.lock());
@@ -644,9 +644,9 @@ async fn begin_ingest(
         }
         Err(error) => {
             let outcome = if error.is_fileserver_fault() {
-                RequestOutcome::Failure
+                CallOutcome::Failure
             } else {
-                RequestOutcome::Inconclusive
+                CallOutcome::Inconclusive
             };
             coordinator.record_try(replica, UploadLabel::CallFailed(&error), outcome);
             // A client at its share retries, and would flood the log.

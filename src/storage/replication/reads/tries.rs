@@ -18,7 +18,7 @@ use super::faults::ReplicaFault;
 use super::{PendingRead, ReadRouter, ResponseStream, Round, SMALL_REQUEST_BYTES};
 use crate::debug_rules::DebugEffect;
 use crate::diagnosis::{Failures, ReplicaRead, Workload};
-use crate::failure_detector::RequestOutcome;
+use crate::failure_detector::CallOutcome;
 use crate::health_tracker::RequestGuard;
 use crate::hedge::Race;
 use crate::metrics::{HedgeLabel, ReadTryLabel};
@@ -285,12 +285,12 @@ impl ReadRouter {
         match buffered {
             Ok(Buffered::Exited(head, Ok(()))) => {
                 self.metrics.count_read_attempt(ReadTryLabel::Started);
-                request_guard.end(RequestOutcome::Success);
+                request_guard.end(CallOutcome::Success);
                 TryOutcome::Served(head)
             }
             Ok(Buffered::Streaming(head, frames)) => {
                 self.metrics.count_read_attempt(ReadTryLabel::Started);
-                request_guard.end(RequestOutcome::Success);
+                request_guard.end(CallOutcome::Success);
                 let replica = replica.clone();
                 let failures = Failures::default();
                 let suspects = Arc::clone(&self.suspects);
@@ -336,7 +336,7 @@ impl ReadRouter {
                     if timed_out_early || !small_request {
                         return TryOutcome::Inconclusive;
                     }
-                    request_guard.end(RequestOutcome::Failure);
+                    request_guard.end(CallOutcome::Failure);
                 }
                 // A request that is too large to send twice cannot fail over, but its retry can.
                 if !small_request && ReplicaFault::from(&error) == ReplicaFault::Invalid {

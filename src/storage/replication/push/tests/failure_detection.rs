@@ -1,7 +1,7 @@
 //! Tests that pushes update and use the router's failure detector.
 
 use super::*;
-use crate::failure_detector::{FAILURE_THRESHOLD, LocalHealth, RequestOutcome};
+use crate::failure_detector::{CallOutcome, FAILURE_THRESHOLD, LocalHealth};
 use crate::health_tracker::HealthTracker;
 use crate::metrics::ReplicaMetrics;
 use tokio::time::Instant;
@@ -40,7 +40,7 @@ on_each_engine! {
         let health_tracker = health_tracker(&fleet);
         let replica = pushes::replicas(fleet.db(), fleet.repository.id).await.unwrap().remove(0);
         for _ in 0..FAILURE_THRESHOLD {
-            health_tracker.begin(replica.id, &replica.endpoint).end(RequestOutcome::Failure);
+            health_tracker.begin(replica.id, &replica.endpoint).end(CallOutcome::Failure);
         }
         fleet.inject_fault(&format!("{} ingest silent", replica.endpoint.name));
         let output =
