@@ -2,6 +2,7 @@
 
 use crate::id::RepositoryId;
 use crate::push::RejectReason;
+use crate::request_counts::RequestOutcome;
 
 /// Why a write, or one ref update of a push, fails. Nothing has changed, unless the kind is
 /// [`RefusalKind::Unknown`].
@@ -94,13 +95,13 @@ impl Refusal {
         }
     }
 
-    /// Returns the `outcome` label of the metrics.
-    pub const fn outcome(&self) -> &'static str {
+    /// Returns the outcome of a request that ends with this refusal.
+    pub const fn outcome(&self) -> RequestOutcome {
         match self.kind {
-            RefusalKind::Overloaded => "overloaded",
-            RefusalKind::Unavailable => "unavailable",
-            RefusalKind::Unknown => "unknown",
-            _ => "refused",
+            RefusalKind::Overloaded => RequestOutcome::Overloaded,
+            RefusalKind::Unavailable => RequestOutcome::Unavailable,
+            RefusalKind::Unknown => RequestOutcome::Unknown,
+            _ => RequestOutcome::Refused,
         }
     }
 }

@@ -21,6 +21,30 @@ keyword_enum!(
     }
 );
 
+keyword_enum!(
+    /// How a client's request ended: the `outcome` label of metrics, and that field in the log.
+    RequestOutcome, "request outcome" {
+        /// A read succeeded.
+        Served = "served",
+        /// A push succeeded, for at least one ref.
+        Committed = "committed",
+        /// The client made an error or lacks access.
+        Refused = "refused",
+        /// A limit on load was reached.
+        Overloaded = "overloaded",
+        /// The client disconnected, or did not complete its request.
+        Abandoned = "abandoned",
+        /// Something failed before the response started, through no fault of the client.
+        Unavailable = "unavailable",
+        /// The transfer of the response failed.
+        Broken = "broken",
+        /// A push was opened and changed no ref.
+        Aborted = "aborted",
+        /// A write may or may not have been committed.
+        Unknown = "unknown",
+    }
+);
+
 /// How clients' requests ended at routers. Unlike the traffic totals of agents, these include the
 /// requests that reached no fileserver, and count each push once.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -8,7 +8,7 @@ use trued_rpc::CallError;
 use trued_runtime::telemetry::metrics::{MetricSet, Registry, gauge_value};
 
 use crate::request_tally::{Circumstances, RequestTally};
-use trued_model::request_counts::RequestKind;
+use trued_model::request_counts::{RequestKind, RequestOutcome};
 
 /// In seconds, from 10 ms to about 11 minutes.
 const PUSH_DURATION_BUCKETS: [f64; 9] =
@@ -188,26 +188,25 @@ impl PushMetrics {
         self.series.batch_size.observe(f64::from(u32::try_from(pushes).unwrap_or(u32::MAX)));
     }
 
-    /// The outcome is `committed`, `refused`, `unavailable`, `overloaded`, `aborted` or `unknown`.
     pub fn completed(
         &self,
-        outcome: &str,
+        outcome: RequestOutcome,
         circumstances: Circumstances<'_>,
         pack_size: ByteSize,
         elapsed: Duration,
     ) {
-        self.series.completed.with([outcome]).inc();
+        self.series.completed.with([outcome.as_str()]).inc();
         self.tally.count(RequestKind::Push, outcome, circumstances);
         self.series.bytes.inc_by(pack_size.as_u64());
         self.series.duration.observe(elapsed.as_secs_f64());
-        if outcome == "committed" {
+        if outcome == RequestOutcome::Committed {
             self.tally.add_latency(RequestKind::Push, elapsed);
         }
     }
 
     /// Counts a push that was rejected before it started, and therefore has no duration.
-    pub fn rejected_early(&self, outcome: &str, circumstances: Circumstances<'_>) {
-        self.series.completed.with([outcome]).inc();
+    pub fn rejected_early(&self, outcome: RequestOutcome, circumstances: Circumstances<'_>) {
+        self.series.completed.with([outcome.as_str()]).inc();
         self.tally.count(RequestKind::Push, outcome, circumstances);
     }
 

@@ -10,11 +10,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use trued_model::id::RepositoryId;
-use trued_model::request_counts::{RequestCounts, RequestKind};
-
-/// The `outcome` labels of requests that failed through no fault of the client.
-const FAILED: [&str; 4] = ["unavailable", "broken", "aborted", "unknown"];
-const SERVED: [&str; 2] = ["served", "committed"];
+use trued_model::request_counts::{RequestCounts, RequestKind, RequestOutcome};
 
 /// The period over which the share of failures is measured, and its resolution.
 const WINDOW: Duration = Duration::from_mins(10);
@@ -163,18 +159,28 @@ impl State {
 pub struct RequestTally(Arc<Mutex<State>>);
 
 impl RequestTally {
-    /// Counts a request by the `outcome` label of its metric.
-    pub fn count(&self, kind: RequestKind, outcome: &str, circumstances: Circumstances<'_>) {
-        let has_failed = FAILED.contains(&outcome);
+    pub fn count(
+        &self,
+        kind: RequestKind,
+        outcome: RequestOutcome,
+        circumstances: Circumstances<'_>,
+    ) {
+        use RequestOutcome::{
+            Abandoned, Aborted, Broken, Committed, Overloaded, Refused, Served, Unavailable,
+            Unknown,
+        };
+
         let mut state = self.0.lock();
-        let counts = &mut state.series(kind).counts;
-        counts.requests += 1;
-        counts.failed += i64::from(has_failed);
-        if has_failed || SERVED.contains(&outcome) {
-            state.add(kind, has_failed);
-        }
-        if has_failed {
-            state.judge(kind, circumstances);
+        state.series(kind).counts.requests += 1;
+        match outcome {
+            Served | Committed => state.add(kind, false),
+            // A client can cause any number of these.
+            Refused | Overloaded | Abandoned => {}
+            Unavailable | Broken | Aborted | Unknown => {
+                state.series(kind).counts.failed += 1;
+                state.add(kind, true);
+                state.judge(kind, circumstances);
+            }
         }
     }
 
@@ -211,12 +217,16 @@ mod tests {
 
     fn serve(tally: &RequestTally, count: usize) {
         for _ in 0..count {
-            tally.count(Read, "served", Circumstances::default());
+            tally.count(Read, RequestOutcome::Served, Circumstances::default());
         }
     }
 
     fn fail(tally: &RequestTally, kind: RequestKind, id: i64) {
-        tally.count(kind, "unavailable", Circumstances::new(RepositoryId(id), "no route"));
+        tally.count(
+            kind,
+            RequestOutcome::Unavailable,
+            Circumstances::new(RepositoryId(id), "no route"),
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -230,7 +240,7 @@ mod tests {
                 advance(Duration::from_secs(rng.below(30))).await;
                 serve(&tally, rng.index(4));
                 for _ in 0..rng.index(100) {
-                    tally.count(Read, "refused", Circumstances::default());
+                    tally.count(Read, RequestOutcome::Refused, Circumstances::default());
                 }
                 fail(&tally, [Read, Push][rng.index(2)], id);
             }
@@ -262,7 +272,9 @@ mod tests {
         for _ in 0..20 {
             advance(Duration::from_mins(3)).await;
             fail(&tally, Read, 1);
-            for outcome in ["refused", "overloaded", "abandoned"] {
+            for outcome in
+                [RequestOutcome::Refused, RequestOutcome::Overloaded, RequestOutcome::Abandoned]
+            {
                 tally.count(Read, outcome, Circumstances::new(RepositoryId(1), "no"));
             }
             assert_eq!(tally.failure_report(), None);

@@ -20,6 +20,7 @@ use axum::response::Response;
 use futures::{StreamExt as _, stream};
 use tokio::net::TcpListener;
 use tower::ServiceExt as _;
+use trued_model::request_counts::RequestOutcome;
 use trued_model::wire::read::ReadService;
 use trued_runtime::body::{ByteStream, into_stream};
 use trued_runtime::listener::{self, ClientAddress, ListenerSettings};
@@ -29,7 +30,6 @@ use trued_runtime::tls::ServerCertificate;
 
 use super::RouterSettings;
 use super::authorize::{Access, ClientCredentials};
-use super::outcome::RequestOutcome;
 use super::service::{
     GitCall, GitError, GitRequest, GitService, RejectionCounter, log_denial, requested_protocol,
 };

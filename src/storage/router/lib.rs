@@ -11,7 +11,6 @@ pub mod http;
 pub mod leased_cache;
 pub mod lfs;
 pub mod metrics;
-pub mod outcome;
 mod recent_reads;
 mod request_history;
 pub mod route_cache;

@@ -3,11 +3,9 @@
 
 use std::time::Duration;
 
-use trued_model::request_counts::RequestKind;
+use trued_model::request_counts::{RequestKind, RequestOutcome};
 use trued_replication::request_tally::{Circumstances, RequestTally};
 use trued_runtime::telemetry::metrics::{MetricSet, Registry};
-
-use crate::outcome::RequestOutcome;
 
 /// In seconds. An advertisement takes milliseconds and a failover takes seconds.
 const FIRST_BYTE_BUCKETS: [f64; 11] =
@@ -66,7 +64,7 @@ impl RouterMetrics {
 
     pub fn count_read(&self, outcome: RequestOutcome, circumstances: Circumstances<'_>) {
         self.series.reads.with([outcome.as_str()]).inc();
-        self.tally.count(RequestKind::Read, outcome.as_str(), circumstances);
+        self.tally.count(RequestKind::Read, outcome, circumstances);
     }
 
     pub fn count_failover(&self) {

@@ -82,9 +82,11 @@ impl RequestHistory {
 mod tests {
     use super::*;
     use crate::metrics::RouterMetrics;
-    use crate::outcome::RequestOutcome::{Abandoned, Broken, Overloaded, Refused, Served};
     use trued_db::scratch::ScratchDatabase;
     use trued_db::testing::query;
+    use trued_model::request_counts::RequestOutcome::{
+        Abandoned, Aborted, Broken, Committed, Overloaded, Refused, Served, Unavailable,
+    };
     use trued_model::{ByteSize, Millis, Timestamp};
     use trued_replication::metrics::PushMetrics;
 
@@ -100,9 +102,9 @@ mod tests {
             reads.count_read(outcome, unknown);
         }
         reads.observe_first_byte(Duration::from_millis(4));
-        pushes.completed("committed", unknown, ByteSize::ZERO, Duration::from_millis(90));
-        pushes.completed("aborted", unknown, ByteSize::ZERO, Duration::from_millis(1));
-        pushes.rejected_early("unavailable", unknown);
+        pushes.completed(Committed, unknown, ByteSize::ZERO, Duration::from_millis(90));
+        pushes.completed(Aborted, unknown, ByteSize::ZERO, Duration::from_millis(1));
+        pushes.rejected_early(Unavailable, unknown);
 
         query(db, "ALTER TABLE request_minutes RENAME TO away").execute().await.unwrap();
         history.flush(db).await;

@@ -11,10 +11,10 @@ use trued_model::finding::FindingState;
 use trued_model::fleet::{Availability, Health};
 use trued_model::goal::{GoalState, GoalStatus, Severity};
 use trued_model::grant::Role;
+use trued_model::request_counts::RequestOutcome;
 use trued_model::traffic::{CacheResult, TrafficStatus};
 use trued_replication::metrics::{PushMetrics, ReadTryLabel, ReplicaMetrics, VoteLabel};
 use trued_router::metrics::{RouterMetrics, SshMetrics};
-use trued_router::outcome::RequestOutcome;
 use trued_runtime::process_metrics;
 use trued_runtime::telemetry::metrics::classic::to_classic;
 use trued_testkit::skip;
@@ -70,7 +70,7 @@ fn exposed() -> String {
     replicas.count_read_attempt(ReadTryLabel::Started);
     replicas.count_read_attempt(ReadTryLabel::GitFailed);
     router.observe_first_byte(second);
-    pushes.completed("committed", unknown, ByteSize::new(1), second);
+    pushes.completed(RequestOutcome::Committed, unknown, ByteSize::new(1), second);
     pushes.count_votes(VoteLabel::Counted, 3);
     pushes.count_votes(VoteLabel::Lost, 1);
     registry.text()

@@ -11,17 +11,9 @@ use tokio::time::Instant;
 use trued_model::ByteSize;
 use trued_model::goal::GoalEvent;
 use trued_model::refusal::{Refusal, RefusalKind};
+use trued_model::request_counts::RequestOutcome;
 use trued_model::wire::push::RefName;
 
-const OUTCOME_COMMITTED: &str = "committed";
-/// Metric outcome for a push that was opened and changed no ref.
-const OUTCOME_ABORTED: &str = "aborted";
-/// Metric outcome for a push that was opened and may have committed.
-const OUTCOME_UNKNOWN: &str = "unknown";
-/// Metric outcome for a push that is invalid or not permitted.
-pub(super) const OUTCOME_REJECTED: &str = "refused";
-/// Metric outcome for a push that failed temporarily through no fault of the client.
-const OUTCOME_UNAVAILABLE: &str = "unavailable";
 /// Rejection reason for a push that may have committed.
 pub(super) const UNKNOWN_OUTCOME_MESSAGE: &str = "push outcome unknown";
 
@@ -30,7 +22,7 @@ pub(super) fn record(coordinator: &PushCoordinator, refusal: &Refusal, started: 
     let outcome = refusal.outcome();
     trued_runtime::warn_or_info!(
         merits_warning(outcome),
-        outcome,
+        outcome = outcome.as_str(),
         reason = refusal.reason.as_str(),
         "push rejected"
     );
@@ -40,13 +32,13 @@ pub(super) fn record(coordinator: &PushCoordinator, refusal: &Refusal, started: 
 
 /// Whether an operator should see the outcome in the log. The charts count more outcomes as
 /// failures; see [`crate::request_tally`].
-pub(super) fn merits_warning(outcome: &str) -> bool {
-    [OUTCOME_UNAVAILABLE, OUTCOME_UNKNOWN].contains(&outcome)
+pub(super) const fn merits_warning(outcome: RequestOutcome) -> bool {
+    matches!(outcome, RequestOutcome::Unavailable | RequestOutcome::Unknown)
 }
 
 /// The result of a push, for the client and for metrics.
 pub(super) struct FinishedPush {
-    pub(super) outcome: &'static str,
+    pub(super) outcome: RequestOutcome,
     pub(super) report: StatusReport,
     /// An additional message for the client.
     pub(super) message: Option<String>,
@@ -72,7 +64,7 @@ impl FinishedPush {
             return Self { message: Some(format!("{reason}\n{hint}")), ..refused };
         }
         Self {
-            outcome: OUTCOME_REJECTED,
+            outcome: RequestOutcome::Refused,
             report: StatusReport::unpack_failed(ref_names(request), &reason),
             refusal: Some(Refusal::invalid(&reason)),
             message: Some(reason),
@@ -83,7 +75,7 @@ impl FinishedPush {
     pub(super) fn rejected(request: &ReceivePackRequest, rejected: &Rejections) -> Self {
         let refs = policy::reject_all(&request.commands, rejected);
         let refusal = rejected.values().next().cloned();
-        Self { refusal, ..Self::with_refs(OUTCOME_REJECTED, refs) }
+        Self { refusal, ..Self::with_refs(RequestOutcome::Refused, refs) }
     }
 
     /// Reports a push that has left the write queue.
@@ -97,8 +89,9 @@ impl FinishedPush {
             QueueOutcome::NoChange(refs) => {
                 let any_accepted = refs.iter().any(|(_, refusal)| refusal.is_none());
                 let first = refs.first().and_then(|(_, refusal)| refusal.as_ref());
-                let refused = first.map_or(OUTCOME_REJECTED, Refusal::outcome);
-                Self::with_refs(if any_accepted { OUTCOME_COMMITTED } else { refused }, refs)
+                let refused = first.map_or(RequestOutcome::Refused, Refusal::outcome);
+                let outcome = if any_accepted { RequestOutcome::Committed } else { refused };
+                Self::with_refs(outcome, refs)
             }
             QueueOutcome::Refused(refusal) => Self::refused(request, refusal),
         }
@@ -111,23 +104,23 @@ impl FinishedPush {
                 if needs_resync {
                     coordinator.reconcile_trigger.raise(GoalEvent::ReplicaStale);
                 }
-                Self::with_refs(OUTCOME_COMMITTED, refs)
+                Self::with_refs(RequestOutcome::Committed, refs)
             }
             CommitOutcome::Aborted(reason) | CommitOutcome::VoteFailed(reason) => {
-                Self::with_refs(OUTCOME_ABORTED, reject_accepted(refs, &reason))
+                Self::with_refs(RequestOutcome::Aborted, reject_accepted(refs, &reason))
             }
             CommitOutcome::Unknown(reason) => {
                 let refs = reject_accepted(refs, UNKNOWN_OUTCOME_MESSAGE);
                 Self {
                     refusal: Some(Refusal::new(RefusalKind::Unknown, &reason)),
                     message: Some(reason),
-                    ..Self::with_refs(OUTCOME_UNKNOWN, refs)
+                    ..Self::with_refs(RequestOutcome::Unknown, refs)
                 }
             }
         }
     }
 
-    fn with_refs(outcome: &'static str, refs: RefResults) -> Self {
+    fn with_refs(outcome: RequestOutcome, refs: RefResults) -> Self {
         let refusal = refs.iter().find_map(|(_, refusal)| refusal.clone());
         Self { outcome, report: report_of(refs), message: None, refusal }
     }

@@ -97,12 +97,13 @@ impl Awaited {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use trued_model::request_counts::RequestOutcome;
 
     #[test]
     fn timeout_behind_healthy_pushes_is_no_failure() {
         let outcome = |awaited: Awaited| awaited.timed_out(Duration::ZERO).outcome();
-        assert_eq!(outcome(Awaited::OtherPushes), "overloaded");
-        assert_eq!(outcome(Awaited::PreviousPush), "overloaded");
-        assert_eq!(outcome(Awaited::Other("a repair".to_owned())), "unavailable");
+        assert_eq!(outcome(Awaited::OtherPushes), RequestOutcome::Overloaded);
+        assert_eq!(outcome(Awaited::PreviousPush), RequestOutcome::Overloaded);
+        assert_eq!(outcome(Awaited::Other("a repair".to_owned())), RequestOutcome::Unavailable);
     }
 }

@@ -86,7 +86,7 @@ impl PushTask {
         for packet in message.into_iter().chain([result.report.encode(capabilities)]) {
             if client.send(packet).await.is_err() {
                 tracing::info!(
-                    outcome = result.outcome,
+                    outcome = result.outcome.as_str(),
                     "client disconnected before receiving the push result"
                 );
                 break;
@@ -105,7 +105,7 @@ impl PushTask {
         }
         trued_runtime::warn_or_info!(
             super::outcome::merits_warning(result.outcome),
-            outcome = result.outcome,
+            outcome = result.outcome.as_str(),
             bytes = pack_size.as_u64(),
             duration_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX),
             "push finished"

@@ -823,6 +823,7 @@ mod tests {
     use trued_model::fleet::{DiskState, Health, Intent, ReplicaState};
     use trued_model::grant::Endpoint;
     use trued_model::id::RackId;
+    use trued_model::request_counts::RequestOutcome;
     use trued_model::wire::RpcError;
     use trued_model::wire::push::RejectedCommand;
 
@@ -969,7 +970,9 @@ mod tests {
         ] {
             let failed = [2, 3].map(|id| (FileserverId(id), RpcError::new(code, "/srv").into()));
             let error = find_quorum(&participants(), vec![ready(1, &[])], &failed, 2).unwrap_err();
-            assert!(error.outcome() == "unavailable" && error.reason.contains(expected));
+            assert!(
+                error.outcome() == RequestOutcome::Unavailable && error.reason.contains(expected)
+            );
         }
     }
 
@@ -981,7 +984,7 @@ mod tests {
             let errors = codes.map(|code| RpcError::new(code, "no").into());
             let failed: Vec<_> = (1..).map(FileserverId).zip(errors).collect();
             let error = find_quorum(&participants(), Vec::new(), &failed, 2).unwrap_err();
-            assert_eq!(error.outcome() == "overloaded", is_overload, "{codes:?}");
+            assert_eq!(error.outcome() == RequestOutcome::Overloaded, is_overload, "{codes:?}");
         }
     }
 
@@ -1021,6 +1024,6 @@ mod tests {
         let two = find_quorum(&participants(), vec![ready(3, &[])], &[rejected(1), rejected(2)], 2);
         assert_eq!(two.err(), Some(Refusal::invalid_pack("index-pack abnormal exit")));
         let few = find_quorum(&participants(), vec![ready(3, &[])], &[rejected(1)], 2);
-        assert_eq!(few.unwrap_err().outcome(), "unavailable");
+        assert_eq!(few.unwrap_err().outcome(), RequestOutcome::Unavailable);
     }
 }

@@ -36,6 +36,7 @@ use axum::http::{Method, StatusCode};
 use axum::response::Response;
 use futures::future::BoxFuture;
 use tower::ServiceExt as _;
+use trued_model::request_counts::RequestOutcome;
 use trued_runtime::memory::Account;
 
 use super::{
@@ -43,7 +44,6 @@ use super::{
     parse_credentials, responses,
 };
 use crate::authorize::{Access, ClientCredentials};
-use crate::outcome::RequestOutcome;
 use crate::service::{
     ContentCall, ContentError, ContentSession, GitCall, GitError, GitRequest, GitResponse,
     log_denial,

@@ -24,6 +24,7 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use trued_db::serving::routing::Route;
 use trued_model::id::RepositoryId;
+use trued_model::request_counts::RequestOutcome;
 use trued_model::wire::content::{Answer, ContentQuery, Missing};
 use trued_replication::content::{ContentReadError, ContentReply};
 use trued_runtime::body::{BodyDeadline, ByteStream};
@@ -34,7 +35,6 @@ use super::error::LOOKUP_FAILED_MESSAGE;
 use super::read::ReadGuard;
 use super::{Backend, GitError, GitResponse};
 use crate::authorize::{Access, AuthTarget};
-use crate::outcome::RequestOutcome;
 
 pub use commit::{CommitRequest, Committed};
 pub use error::ContentError;

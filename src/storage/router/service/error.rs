@@ -1,10 +1,9 @@
 //! The errors of the Git service, as its clients and its layers see them.
 
 use trued_model::refusal::{Refusal, RefusalKind};
+use trued_model::request_counts::RequestOutcome;
 use trued_runtime::fair_share::LimitReached;
 use trued_runtime::memory::MemoryError;
-
-use crate::outcome::RequestOutcome;
 
 pub(super) const LOOKUP_FAILED_MESSAGE: &str =
     "cannot look up the repository: the database is down";
@@ -45,7 +44,7 @@ impl GitError {
         match self {
             Self::Overloaded(_) => RequestOutcome::Overloaded,
             Self::Unavailable(_) | Self::Failed(_) => RequestOutcome::Unavailable,
-            Self::Refused(refusal) => RequestOutcome::of_refusal(refusal),
+            Self::Refused(refusal) => refusal.outcome(),
             Self::Unauthenticated
             | Self::NotFound
             | Self::Forbidden(_)

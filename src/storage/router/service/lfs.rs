@@ -15,7 +15,7 @@ use trued_db::serving::routing::Route;
 use trued_model::Timestamp;
 use trued_model::client::Client;
 use trued_model::id::RepositoryId;
-use trued_model::request_counts::RequestKind;
+use trued_model::request_counts::{RequestKind, RequestOutcome};
 use trued_model::write_gate::Write;
 use trued_object_store::StoreError;
 use trued_object_store::lfs::LfsObject;
@@ -30,7 +30,6 @@ use super::recheck::Proof;
 use super::{Backend, GitError, GitResponse};
 use crate::authorize::{Access, ClientCredentials, CredentialReference};
 use crate::lfs::{DISABLED_MESSAGE, LfsContext, LfsToken, TOKEN_HEADER, TOKEN_TTL};
-use crate::outcome::RequestOutcome;
 use crate::target::NAME_ESCAPES;
 
 /// How long an upload waits for memory, because git-lfs starts eight at once. It gives up after
@@ -161,7 +160,7 @@ impl Backend {
         let tally = self.metrics.tally.clone();
         let id = route.id;
         let body = stored.download(object, offset).await?.inspect_err(move |error| {
-            let outcome = RequestOutcome::Broken.as_str();
+            let outcome = RequestOutcome::Broken;
             tally.count(RequestKind::Read, outcome, Circumstances::new(id, &error.to_string()));
         });
         Ok(hold(body.boxed(), buffers))

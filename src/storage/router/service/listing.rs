@@ -15,6 +15,7 @@ use trued_db::access::secrets::{self, Secret};
 use trued_db::storage::repositories::{self, RepositorySummary};
 use trued_model::fleet::is_repository_name;
 use trued_model::permissions::matches_glob;
+use trued_model::request_counts::RequestOutcome;
 use trued_model::wire::content::{Page, Paged};
 use trued_runtime::random;
 
@@ -23,7 +24,6 @@ use super::{
     ConcurrencyLimits, ContentError, GitError, RejectionCounter, RepositoryInfo, log_denial,
 };
 use crate::authorize::{Access, AuthDecision, AuthTarget, Authorizer, ClientCredentials};
-use crate::outcome::RequestOutcome;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 

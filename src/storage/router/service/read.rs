@@ -11,6 +11,7 @@ use tokio::time::Instant;
 use trued_db::serving::routing::Route;
 use trued_git::pktline;
 use trued_model::id::RepositoryId;
+use trued_model::request_counts::RequestOutcome;
 use trued_model::wire::read::{FailureKind, ReadService};
 use trued_replication::reads::{ReadError, Remainder, ResponseStream, StartedRead};
 use trued_replication::replay::{MAX_REPLAY_BYTES, ReplayableBody};
@@ -21,7 +22,6 @@ use trued_runtime::body::{BodyDeadline, ByteStream};
 use super::context::RequestContext;
 use super::{Backend, GitError, GitResponse, Rejection};
 use crate::metrics::RouterMetrics;
-use crate::outcome::RequestOutcome;
 
 /// A client that leaves after waiting this long for an advertisement has been failed. Any other
 /// read may be slow because of what the client has asked for.

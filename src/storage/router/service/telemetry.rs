@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use tower::ServiceExt as _;
 use tracing::Instrument as _;
+use trued_model::request_counts::RequestOutcome;
 use trued_replication::metrics::PushMetrics;
 use trued_replication::request_tally::Circumstances;
 use trued_runtime::telemetry::LogLimit;
@@ -14,7 +15,6 @@ use trued_runtime::telemetry::LogLimit;
 use super::{GitCall, GitError, GitRequest, GitResponse, Next, Rejection};
 use crate::authorize::Access;
 use crate::metrics::RouterMetrics;
-use crate::outcome::RequestOutcome;
 
 /// Characters of a repository name that are logged. The client chooses the name.
 const MAX_LOGGED_NAME_CHARS: usize = 255;
@@ -32,9 +32,7 @@ impl RejectionCounter {
         let circumstances = Circumstances::because(cause);
         match access {
             Access::Read => self.reads.count_read(outcome, circumstances),
-            Access::Write | Access::Admin => {
-                self.pushes.rejected_early(outcome.as_str(), circumstances);
-            }
+            Access::Write | Access::Admin => self.pushes.rejected_early(outcome, circumstances),
         }
     }
 }

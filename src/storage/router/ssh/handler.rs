@@ -7,7 +7,6 @@
 use super::channel::{self, Login};
 use super::connection::Connection;
 use crate::authorize::{Access, ClientCredentials, SshAuthError};
-use crate::outcome::RequestOutcome;
 use russh::keys::{Algorithm, Certificate, HashAlg, PublicKey};
 use russh::server::{
     Auth, ChannelOpenHandle, Handler, Msg, PublicKeyOffer, Response, Session, VerifiedPublicKey,
@@ -19,6 +18,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tokio_util::task::AbortOnDropHandle;
 use trued_model::permissions::ANONYMOUS_USER;
+use trued_model::request_counts::RequestOutcome;
 use trued_runtime::memory::{MemoryError, Reservation};
 use trued_runtime::telemetry::LogLimit;
 

@@ -279,6 +279,7 @@ mod tests {
     use std::os::unix::fs::PermissionsExt as _;
     use trued_model::fleet::ObjectFormat;
     use trued_model::id::RepositoryId;
+    use trued_model::request_counts::RequestOutcome;
     use trued_model::wire::push::RefName;
 
     fn request() -> ReceivePackRequest {
@@ -357,9 +358,9 @@ mod tests {
         assert_eq!(run_hook(&script(&dir, &allocate("1M"))).await, Ok(refused_refs(&[])));
         let result = run_hook(&script(&dir, &allocate("100M"))).await;
         assert!(
-            result
-                .as_ref()
-                .is_err_and(|why| why.outcome() == "refused" && why.reason.contains("memory")),
+            result.as_ref().is_err_and(
+                |why| why.outcome() == RequestOutcome::Refused && why.reason.contains("memory")
+            ),
             "{result:?}"
         );
     }
@@ -369,7 +370,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = script(&dir, "");
         std::fs::write(&path, "#!/no/such/interpreter\n").unwrap();
-        assert_eq!(run_hook(&path).await.unwrap_err().outcome(), "unavailable");
+        assert_eq!(run_hook(&path).await.unwrap_err().outcome(), RequestOutcome::Unavailable);
     }
 
     #[tokio::test]
@@ -516,7 +517,7 @@ mod tests {
             hook.check(&repository(), "alice", &request(), None).await,
             Ok(refused_refs(&[]))
         );
-        assert_eq!(run_hook(&url).await.unwrap_err().outcome(), "unavailable");
+        assert_eq!(run_hook(&url).await.unwrap_err().outcome(), RequestOutcome::Unavailable);
     }
 
     #[test]

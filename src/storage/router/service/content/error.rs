@@ -3,6 +3,7 @@
 use trued_db::DatabaseError;
 use trued_model::push::RefUpdateError;
 use trued_model::refusal::{Refusal, RefusalKind};
+use trued_model::request_counts::RequestOutcome;
 use trued_model::wire::content::{Paged, TreePath};
 use trued_replication::content::ContentReadError;
 use trued_replication::creation::CreateError;
@@ -11,7 +12,6 @@ use trued_replication::reads::ReadError;
 use trued_runtime::memory::MemoryError;
 use trued_runtime::telemetry::with_causes;
 
-use crate::outcome::RequestOutcome;
 use crate::service::GitError;
 
 /// Why an operation failed. The `Display` form is meant for the client. A write changed nothing
