@@ -1,5 +1,6 @@
 //! A repair definition, as read from its file.
 
+pub(crate) mod limit_keys;
 mod parse;
 
 use std::collections::BTreeSet;

@@ -14,8 +14,8 @@ use trued_model::goal::SubjectKind;
 use trued_model::step::Step;
 use trued_model::{ByteSize, units};
 
+use super::limit_keys::{LimitKey, SIZE_RANGE};
 use super::{ProgressDeadline, Repair, RepairFileError, RetryPolicy, Throttle};
-use crate::limits::{LimitKey, SIZE_RANGE};
 
 /// One second to one day. Shorter waits would spin, and longer ones would go unnoticed.
 const WAIT_RANGE: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_hours(24);
