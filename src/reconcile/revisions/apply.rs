@@ -15,8 +15,9 @@ use trued_model::revision::{DefinitionFiles, POLICY_FILE, Revision, RevisionFile
 use trued_model::version::is_newer;
 
 use crate::files::{
-    DefinitionName, builtin_files, by_name, effective_files, goal_files, storage_errors, summarize,
+    DefinitionName, builtin_files, by_name, effective_files, goal_files, storage_errors,
 };
+use crate::summary::summarize;
 use crate::{Definitions, Proposal, sql_engine};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");

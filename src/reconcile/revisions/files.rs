@@ -8,15 +8,11 @@ use trued_goals::SqlEngine;
 use trued_goals::file::{MAX_FILE_BYTES, is_valid_name, stem};
 use trued_model::revision::{DefinitionFiles, FileChange, POLICY_FILE, RevisionFiles};
 
-use crate::Definitions;
-use crate::policy::{changed_values, tuned_paths};
+use crate::policy::tuned_paths;
 
 /// Limits on the operator's files. A typical fleet has dozens, of a kilobyte each.
 pub(crate) const MAX_FILES: usize = 1_000;
 pub(crate) const MAX_TOTAL_BYTES: usize = 4 << 20;
-
-/// Number of names that a summary lists after each verb.
-const MAX_SUMMARY_NAMES: usize = 5;
 
 /// What a file defines. A goal can have a file for each engine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -170,38 +166,4 @@ pub fn changes(before: &RevisionFiles, after: &RevisionFiles) -> Vec<FileChange>
             after: after.get(path).cloned(),
         })
         .collect()
-}
-
-/// Describes a change in one line, such as `adds x, changes y and repair z`.
-pub(crate) fn summarize(before: &Definitions, after: &Definitions) -> String {
-    let values = if after.errors.is_empty() { changed_values(before, after) } else { Vec::new() };
-    let before = effective_files(&before.files);
-    let after = effective_files(&after.files);
-    let old = by_name(&before);
-    let new = by_name(&after);
-    let added = new.keys().filter(|name| !old.contains_key(*name));
-    let changed = new.keys().filter(|name| old.get(*name).is_some_and(|old| *old != new[*name]));
-    let removed = old.keys().filter(|name| !new.contains_key(*name));
-
-    let clauses = [
-        clause("adds", added),
-        clause("changes", changed),
-        clause("removes", removed),
-        clause("sets", values.iter()),
-    ];
-    let clauses: Vec<_> = clauses.into_iter().flatten().collect();
-    if clauses.is_empty() { "no changes".to_owned() } else { clauses.join(", ") }
-}
-
-fn clause(verb: &str, names: impl Iterator<Item = impl fmt::Display>) -> Option<String> {
-    let mut names: Vec<_> = names.map(|name| name.to_string()).collect();
-    if names.len() > MAX_SUMMARY_NAMES {
-        let more = names.split_off(MAX_SUMMARY_NAMES).len();
-        names.push(format!("{more} more"));
-    }
-    let last = names.pop()?;
-    if names.is_empty() {
-        return Some(format!("{verb} {last}"));
-    }
-    Some(format!("{verb} {} and {last}", names.join(", ")))
 }

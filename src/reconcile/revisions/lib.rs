@@ -19,6 +19,7 @@ mod policy;
 mod preview;
 mod review;
 mod strict_rules;
+mod summary;
 mod windows;
 
 #[cfg(any(test, feature = "test-util"))]

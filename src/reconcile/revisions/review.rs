@@ -12,9 +12,10 @@ use trued_goals::{Goal, library, lint};
 use trued_model::goal::GoalMode;
 use trued_model::revision::{ChangeReview, DefinitionFiles};
 
-use crate::files::{DefinitionName, by_name, changes, overlay, storage_errors, summarize};
+use crate::files::{DefinitionName, by_name, changes, overlay, storage_errors};
 use crate::meaning::{same_rows, same_timing};
 use crate::preview::add_preview;
+use crate::summary::summarize;
 use crate::{Definitions, policy, strict_rules, windows};
 
 /// Time for all queries of one review. Goals choose their own timeouts, which have no limit.

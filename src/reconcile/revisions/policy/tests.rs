@@ -9,7 +9,8 @@ use trued_goals::value::ParamValue;
 use trued_model::rng::Rng;
 
 use super::*;
-use crate::files::{overlay, summarize};
+use crate::files::overlay;
+use crate::summary::summarize;
 use crate::testing::install;
 use crate::{builtin_files, read_directory, write_directory};
 
