@@ -1,4 +1,4 @@
-//! Paths of definition files, how the operator's files overlay the built-in ones, and differences.
+//! Paths of definition files, which files are in force, and differences.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -7,8 +7,6 @@ use std::path::Path;
 use trued_goals::SqlEngine;
 use trued_goals::file::{MAX_FILE_BYTES, is_valid_name, stem};
 use trued_model::revision::{DefinitionFiles, FileChange, POLICY_FILE, RevisionFiles};
-
-use crate::policy::tuned_paths;
 
 /// Limits on the operator's files. A typical fleet has dozens, of a kilobyte each.
 pub(crate) const MAX_FILES: usize = 1_000;
@@ -97,20 +95,6 @@ pub fn effective_files(files: &RevisionFiles) -> DefinitionFiles {
     });
     effective.extend(files.operator.clone());
     effective
-}
-
-/// Drops the operator's exact copies of built-in definitions, so that upgrades keep updating them.
-/// Keeps one that the policy tunes, which is then an error: its values would silently lose.
-pub(crate) fn overlay(builtin: DefinitionFiles, operator: &DefinitionFiles) -> RevisionFiles {
-    let shipped = by_name(&builtin);
-    let own = by_name(operator);
-    let tuned = tuned_paths(operator);
-    let mut operator = operator.clone();
-    operator.retain(|path, _| {
-        tuned.contains(path)
-            || DefinitionName::of(path).is_none_or(|name| own.get(&name) != shipped.get(&name))
-    });
-    RevisionFiles { builtin, operator }
 }
 
 /// Groups texts by what they define, and then by path. Skips invalid paths.

@@ -14,6 +14,7 @@ mod fixtures;
 mod gate;
 mod goal_budget;
 mod meaning;
+mod overlay;
 pub mod pacing;
 mod policy;
 mod preview;

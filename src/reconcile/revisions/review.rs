@@ -12,8 +12,9 @@ use trued_goals::{Goal, library, lint};
 use trued_model::goal::GoalMode;
 use trued_model::revision::{ChangeReview, DefinitionFiles};
 
-use crate::files::{DefinitionName, by_name, changes, overlay, storage_errors};
+use crate::files::{DefinitionName, by_name, changes, storage_errors};
 use crate::meaning::{same_rows, same_timing};
+use crate::overlay::overlay;
 use crate::preview::add_preview;
 use crate::summary::summarize;
 use crate::{Definitions, policy, strict_rules, windows};

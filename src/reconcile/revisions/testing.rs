@@ -9,7 +9,7 @@ use trued_db::reconcile::revisions;
 use trued_model::revision::{DefinitionFiles, RevisionFiles};
 
 use crate::apply::new_revision;
-use crate::files::overlay;
+use crate::overlay::overlay;
 use crate::{ActiveDefinitions, Author, Definitions, builtin_files, sql_engine};
 
 /// Stores the built-in files and `operator_files` as one new revision, without a review. Every goal

@@ -9,7 +9,7 @@ use trued_goals::value::ParamValue;
 use trued_model::rng::Rng;
 
 use super::*;
-use crate::files::overlay;
+use crate::overlay::overlay;
 use crate::summary::summarize;
 use crate::testing::install;
 use crate::{builtin_files, read_directory, write_directory};
