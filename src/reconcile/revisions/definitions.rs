@@ -12,8 +12,10 @@ use trued_model::revision::RevisionFiles;
 use trued_model::step::Step;
 use trued_planner::{Repair, RepairSet};
 
-use crate::Policy;
 use crate::files::{DefinitionName, builtin_files, effective_files, goal_files};
+use policy::Policy;
+
+pub(crate) mod policy;
 
 /// An immutable snapshot. Use one snapshot for related decisions.
 #[derive(Debug, Clone)]

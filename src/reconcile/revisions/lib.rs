@@ -16,7 +16,6 @@ mod goal_budget;
 mod meaning;
 mod overlay;
 pub mod pacing;
-mod policy;
 mod preview;
 mod review;
 mod strict_rules;
@@ -34,8 +33,10 @@ pub use apply::{
     check_confirmation, store_builtins, store_recovered,
 };
 pub use definitions::Definitions;
+pub use definitions::policy::{
+    Policy, ROUTING_RULES, SetError, effective_values, set_values, tuned_paths,
+};
 pub use directory::{DirectoryError, read_directory, read_subdirectories, write_directory};
 pub use files::{builtin_files, changes, effective_files};
-pub use policy::{Policy, ROUTING_RULES, SetError, effective_values, set_values, tuned_paths};
 pub use preview::{Lowered, count_lowered};
 pub use review::{Proposal, review};

@@ -2,8 +2,8 @@
 
 use trued_model::revision::{DefinitionFiles, RevisionFiles};
 
+use crate::definitions::policy::tuned_paths;
 use crate::files::{DefinitionName, by_name};
-use crate::policy::tuned_paths;
 
 /// Drops the operator's exact copies of built-in definitions, so that upgrades keep updating them.
 /// Keeps one that the policy tunes, which is then an error: its values would silently lose.

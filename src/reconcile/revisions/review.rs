@@ -12,12 +12,13 @@ use trued_goals::{Goal, library, lint};
 use trued_model::goal::GoalMode;
 use trued_model::revision::{ChangeReview, DefinitionFiles};
 
+use crate::definitions::policy;
 use crate::files::{DefinitionName, by_name, changes, storage_errors};
 use crate::meaning::{same_rows, same_timing};
 use crate::overlay::overlay;
 use crate::preview::add_preview;
 use crate::summary::summarize;
-use crate::{Definitions, policy, strict_rules, windows};
+use crate::{Definitions, strict_rules, windows};
 
 /// Time for all queries of one review. Goals choose their own timeouts, which have no limit.
 const REVIEW_TIMEOUT: Duration = Duration::from_mins(10);

@@ -3,8 +3,8 @@
 use std::fmt;
 
 use crate::Definitions;
+use crate::definitions::policy::changed_values;
 use crate::files::{by_name, effective_files};
-use crate::policy::changed_values;
 
 /// Number of names that a summary lists after each verb.
 const MAX_SUMMARY_NAMES: usize = 5;
