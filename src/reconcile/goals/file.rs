@@ -21,7 +21,7 @@ use super::rule::{self, RuleShape};
 use super::sql::{self, GoalQuery};
 use super::sqlstate::{HEADER, LIMIT, SYNTAX};
 use super::value::{ParamValue, humanize};
-use super::{SqlEngine, contract};
+use super::{SqlEngine, builtin, contract};
 use crate::window::Window;
 
 pub use batch::{Batch, SortKey};
@@ -42,6 +42,11 @@ pub const MAX_FILE_BYTES: usize = 256 * 1024;
 
 const MAX_NAME_LEN: usize = 100;
 const MAX_ROWS: u64 = 500_000;
+
+/// Long enough for a scan of 38 million repositories and their replicas.
+const DEFAULT_TIMEOUT: Duration = Duration::from_mins(10);
+/// Built-in goals read indexes, and one that hangs must soon make way for the others.
+const BUILTIN_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Parameters available in every query: the evaluation time and the goal's own name.
 const BUILTIN_PARAMS: [&str; 2] = ["now", "goal"];
@@ -337,7 +342,7 @@ fn parse_goal(path: &Path, text: &str, engine: SqlEngine) -> Result<Goal, Diagno
     let default_breaker =
         if repair.is_some() || is_limit { BreakerSetting::DEFAULT } else { BreakerSetting::Never };
     let summary = keys.find("summary").map(|line| line.value).filter(|text| !text.is_empty());
-    let default_timeout = crate::schedule::default_timeout(&name);
+    let default_timeout = default_timeout(&name);
     let mut goal = Goal {
         name,
         kind,
@@ -378,6 +383,11 @@ fn parse_goal(path: &Path, text: &str, engine: SqlEngine) -> Result<Goal, Diagno
         goal.triggers = crate::triggers::derive(&goal);
     }
     Ok(goal)
+}
+
+/// Returns the timeout of a goal whose file sets none.
+fn default_timeout(goal: &str) -> Duration {
+    if builtin::contains(goal) { BUILTIN_TIMEOUT } else { DEFAULT_TIMEOUT }
 }
 
 /// Rejects header keys that contradict each other or the query.

@@ -8,15 +8,10 @@ use cron::Schedule;
 use trued_model::rng;
 use trued_model::{Millis, Timestamp};
 
-use super::{Goal, builtin};
+use super::Goal;
 
 /// Schedule for goals that specify none, unless the configuration overrides it.
 const DEFAULT_SCHEDULE: &str = "0 */2 * * * *";
-
-/// Long enough for a scan of 38 million repositories and their replicas.
-const DEFAULT_TIMEOUT: Duration = Duration::from_mins(10);
-/// Built-in goals read indexes, and one that hangs must soon make way for the others.
-const BUILTIN_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Offsets are at most the period divided by this value.
 const SPREAD_DIVISOR: u32 = 4;
@@ -29,11 +24,6 @@ const HOUR: Duration = Duration::from_hours(1);
 /// Returns the default schedule. A test ensures that it is never `None`.
 pub fn default() -> Option<Schedule> {
     Schedule::from_str(DEFAULT_SCHEDULE).ok()
-}
-
-/// Returns the timeout of a goal whose file sets none.
-pub fn default_timeout(goal: &str) -> Duration {
-    if builtin::contains(goal) { BUILTIN_TIMEOUT } else { DEFAULT_TIMEOUT }
 }
 
 /// The next evaluation time of a goal.
