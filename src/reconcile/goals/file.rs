@@ -21,7 +21,7 @@ use super::rule::{self, RuleShape};
 use super::sql::{self, GoalQuery};
 use super::sqlstate::{HEADER, LIMIT, SYNTAX};
 use super::value::{ParamValue, humanize};
-use super::{SqlEngine, builtin, contract};
+use super::{SqlEngine, contract, embedded};
 use crate::window::Window;
 
 pub use batch::{Batch, SortKey};
@@ -387,7 +387,7 @@ fn parse_goal(path: &Path, text: &str, engine: SqlEngine) -> Result<Goal, Diagno
 
 /// Returns the timeout of a goal whose file sets none.
 fn default_timeout(goal: &str) -> Duration {
-    if builtin::contains(goal) { BUILTIN_TIMEOUT } else { DEFAULT_TIMEOUT }
+    if embedded::contains(goal) { BUILTIN_TIMEOUT } else { DEFAULT_TIMEOUT }
 }
 
 /// Rejects header keys that contradict each other or the query.

@@ -8,6 +8,7 @@
 pub mod builtin;
 pub mod contract;
 pub mod diagnostic;
+mod embedded;
 pub mod file;
 pub mod fixture;
 pub mod functions;
