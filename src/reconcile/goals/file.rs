@@ -17,7 +17,6 @@ use trued_model::placement::RuleResult;
 
 use super::diagnostic::{Diagnostic, GoalFileError};
 use super::header::{self, is_valid_param_name};
-use super::rule::{self, RuleShape};
 use super::sql::{self, GoalQuery};
 use super::sqlstate::{HEADER, LIMIT, SYNTAX};
 use super::value::{ParamValue, humanize};
@@ -28,6 +27,7 @@ pub use batch::{Batch, SortKey};
 pub use breaker::BreakerSetting;
 pub use budget::Budget;
 use header_values::HeaderValues;
+pub use rule::RuleShape;
 
 mod ad_hoc;
 mod batch;
@@ -35,7 +35,9 @@ mod breaker;
 mod budget;
 mod derived;
 mod header_values;
+mod rule;
 mod subject;
+mod triggers;
 
 /// Maximum size of a goal file in bytes.
 pub const MAX_FILE_BYTES: usize = 256 * 1024;
@@ -380,7 +382,7 @@ fn parse_goal(path: &Path, text: &str, engine: SqlEngine) -> Result<Goal, Diagno
     rule::classify(&mut goal, engine)?;
     check_combinations(&goal, &keys)?;
     if keys.find("triggers").is_none() {
-        goal.triggers = crate::triggers::derive(&goal);
+        goal.triggers = triggers::derive(&goal);
     }
     Ok(goal)
 }

@@ -16,14 +16,12 @@ pub mod header;
 pub mod library;
 pub mod lint;
 pub mod overrides;
-pub mod rule;
 pub mod schedule;
 pub mod session;
 pub mod sql;
 pub mod sqlstate;
 pub mod template;
 pub mod token;
-pub mod triggers;
 pub mod value;
 pub mod window;
 

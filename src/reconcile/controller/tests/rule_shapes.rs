@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use trued_goals::rule::RuleShape;
+use trued_goals::file::RuleShape;
 use trued_goals::session::{GoalEvaluator, Trial};
 use trued_goals::{Goal, SqlEngine};
 use trued_model::ByteSize;

@@ -7,7 +7,7 @@ use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::placement::Shift;
 
 use super::ForbiddenPlacements;
-use crate::rule::RuleShape;
+use crate::file::RuleShape;
 use crate::session::statement::{MAX_FLEET_ROWS, Snapshot, Statement, id_list};
 use crate::value::ParamValue;
 use crate::{Goal, SqlEngine};

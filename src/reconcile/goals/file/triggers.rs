@@ -4,14 +4,13 @@
 
 use trued_model::goal::{GoalEvent, SubjectKind};
 
-use crate::Goal;
-use crate::file::GoalKind;
+use super::{Goal, GoalKind};
 
 /// Returns the events that are likely to change the goal's rows.
 ///
 /// A `schedule` or a `batch` may be meant to limit the rate of repairs. Further evaluations would
 /// defeat that limit, so such a goal gets no triggers.
-pub fn derive(goal: &Goal) -> Vec<GoalEvent> {
+pub(super) fn derive(goal: &Goal) -> Vec<GoalEvent> {
     if goal.schedule.is_some() || goal.batch.is_some() {
         return Vec::new();
     }

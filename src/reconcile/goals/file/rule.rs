@@ -6,12 +6,12 @@
 use trued_model::goal::SubjectKind;
 use trued_model::published::is_published;
 
+use super::{Goal, GoalKind};
+use crate::SqlEngine;
 use crate::diagnostic::Diagnostic;
-use crate::file::GoalKind;
 use crate::sql::unquoted;
 use crate::token::{TokenKind, tokenize};
 use crate::value::ParamValue;
-use crate::{Goal, SqlEngine};
 use tree::Node;
 
 mod row_rule;
@@ -71,7 +71,7 @@ impl Goal {
 
 /// Sets the shape of a placement rule. One that returns repositories is made to return a replica of
 /// each, which the planner may exchange for another.
-pub(crate) fn classify(goal: &mut Goal, engine: SqlEngine) -> Result<(), Diagnostic> {
+pub(super) fn classify(goal: &mut Goal, engine: SqlEngine) -> Result<(), Diagnostic> {
     if goal.kind != GoalKind::Placement {
         return Ok(());
     }
