@@ -71,6 +71,9 @@ pub struct FixtureCase {
 /// The keys of a case that do not name a table.
 const CASE_KEYS: [&str; 5] = ["name", "fileservers", "repositories", "replicas", "expect"];
 
+/// The fileservers of a case that lists none.
+const DEFAULT_FILESERVERS: [&str; 4] = ["a", "b", "c", "d"];
+
 impl FixtureCase {
     fn fileservers_or_default(&self) -> Vec<FileserverRow> {
         if !self.fileservers.is_empty() {
@@ -78,7 +81,7 @@ impl FixtureCase {
         }
         let named =
             |name: &str| FileserverRow { name: name.to_owned(), ..FileserverRow::default() };
-        shorthand::DEFAULT_FILESERVERS.map(named).into()
+        DEFAULT_FILESERVERS.map(named).into()
     }
 }
 
