@@ -36,6 +36,7 @@ mod scratch;
 mod shorthand;
 mod source;
 mod table;
+mod toml_tree;
 mod values;
 
 /// The evaluation time of every case: 2026-03-01 12:00 UTC. Times in cases are relative to it.
