@@ -32,6 +32,7 @@ pub use table::{ColumnValues, TableRow};
 
 mod compare;
 mod names;
+mod parse;
 mod scratch;
 mod shorthand;
 mod source;
@@ -103,12 +104,12 @@ pub enum FixtureError {
 impl Fixture {
     /// Parses a fixture file. `path` is used only in errors.
     pub fn parse(path: &Path, text: &str) -> Result<Self, FixtureError> {
-        source::read(path, text, None)
+        parse::read(path, text, None)
     }
 
     /// Parses a fixture file and checks that its expectations are valid subjects of `kind`.
     pub fn parse_for(path: &Path, text: &str, kind: SubjectKind) -> Result<Self, FixtureError> {
-        source::read(path, text, Some(kind))
+        parse::read(path, text, Some(kind))
     }
 }
 
