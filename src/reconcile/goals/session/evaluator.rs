@@ -3,18 +3,12 @@
 use std::str::FromStr;
 use std::sync::Arc;
 
-use futures::future::BoxFuture;
 use sqlx::postgres::PgConnectOptions;
 use sqlx::sqlite::SqliteConnectOptions;
 
-use super::{GoalError, postgres, sqlite};
+use super::postgres::{self, AddressProvider, LoginProvider};
+use super::{GoalError, sqlite};
 use crate::{Goal, SqlEngine};
-
-/// Provides a database's current host and port. `None` means the configured address.
-pub type AddressProvider = dyn Fn() -> Option<(String, u16)> + Send + Sync;
-
-/// Provides the current role and password. `None` means that no newer credentials are known.
-pub type LoginProvider = dyn Fn() -> BoxFuture<'static, Option<(String, String)>> + Send + Sync;
 
 /// Runs goal queries. Never shares a connection with the `db` crate.
 #[derive(Clone)]

@@ -20,7 +20,6 @@ use trued_model::circuit_breaker::population_counter;
 use trued_model::finding::Subject;
 
 use super::bindings::WrappedQuery;
-use super::evaluator::{AddressProvider, LoginProvider};
 use super::explain::{self, EngineError, KnownColumn};
 use super::placement::RuleScope;
 use super::statement::{Snapshot, Statement, Table};
@@ -35,6 +34,7 @@ use crate::value::ParamValue;
 use crate::{Goal, SqlEngine};
 
 use layout::{DESCRIBE_PREFIX, RowLayout};
+pub use login::LoginProvider;
 use login::{PgLogin, is_auth_error};
 use pool::{PooledSession, SessionPool, acquire, release};
 
@@ -48,6 +48,9 @@ mod pool;
 /// SQLSTATE classes that blame the goal's definition: bad cardinality or data, unsupported
 /// features, writes in a read-only transaction, syntax or name errors, and exceeded limits.
 const DEFINITION_ERROR_CLASSES: [&str; 6] = ["21", "22", "0A", "25", "42", "54"];
+
+/// Provides a database's current host and port. `None` means the configured address.
+pub type AddressProvider = dyn Fn() -> Option<(String, u16)> + Send + Sync;
 
 /// Opens goal sessions on a PostgreSQL database.
 #[derive(Clone)]

@@ -3,14 +3,16 @@
 
 use std::sync::Arc;
 
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use sqlx::postgres::PgConnectOptions;
 use sqlx::{ConnectOptions as _, PgConnection};
 
-use crate::session::evaluator::LoginProvider;
-
 /// SQLSTATE class `invalid_authorization_specification`.
 const AUTH_ERROR_CLASS: &str = "28";
+
+/// Provides the current role and password. `None` means that no newer credentials are known.
+pub type LoginProvider = dyn Fn() -> BoxFuture<'static, Option<(String, String)>> + Send + Sync;
 
 /// Connection options with refreshable credentials. Clones share the latest credentials.
 #[derive(Clone)]
