@@ -38,6 +38,7 @@ mod explain;
 mod placement;
 pub mod plan;
 mod postgres;
+mod query_result;
 mod rechecks;
 mod rows;
 mod shared_batch;
@@ -55,6 +56,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for rechecking one subject.
 const RECHECK_TIMEOUT: Duration = Duration::from_secs(5);
+/// SQLite sessions truncate longer text, because copies of rows are outside SQLite's memory limit.
+const MAX_TEXT_BYTES: usize = 64 * 1024;
 
 const POPULATION_QUERY: &str = r"/* goal.population */
     SELECT CAST(sum(value) AS BIGINT)

@@ -27,8 +27,8 @@ use super::placement::RuleScope;
 use super::statement::{Snapshot, Statement, Table};
 use super::{
     CHECK_TIMEOUT, CONNECT_TIMEOUT, EvaluationSummary, FEATURE_QUERY, ForbiddenPlacements,
-    GoalError, POPULATION_QUERY, RowBatcher, RowSink, dynamic_sql, evaluate_in_steps,
-    numbered_placeholder, placement, recheck_statement, recheck_values,
+    GoalError, MAX_TEXT_BYTES, POPULATION_QUERY, RowBatcher, RowSink, dynamic_sql,
+    evaluate_in_steps, numbered_placeholder, placement, recheck_statement, recheck_values,
 };
 use crate::contract::{Cells, Column, ColumnType, canonical_name};
 use crate::session::bindings::WrappedQuery;
@@ -47,8 +47,6 @@ pub mod plan;
 const PROGRESS_STEPS: i32 = 100;
 /// Maximum number of occurrences of a word to try when locating a syntax error.
 const MAX_OCCURRENCES: usize = 200;
-/// Longer text is truncated, because copies of rows are outside SQLite's memory limit.
-pub const MAX_TEXT_BYTES: usize = 64 * 1024;
 /// How long a query waits for a lock on the database file.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Prepared statements of a reused session: enough for the queries of all goals.

@@ -9,8 +9,8 @@ use super::{
     known_columns, memory,
 };
 use crate::Goal;
-use crate::session::ad_hoc::RowCollector;
 use crate::session::explain::KnownColumn;
+use crate::session::query_result::RowCollector;
 use crate::session::statement::Statement;
 use crate::session::{CHECK_TIMEOUT, GoalError, dynamic_sql};
 
