@@ -7,7 +7,9 @@ use serde_json::Value as Json;
 use trued_model::Timestamp;
 use trued_model::id::FileserverId;
 
-use super::{GoalError, bindings};
+use super::{
+    GoalError, bindings, dummy_subject, numbered_placeholder, recheck_statement, recheck_values,
+};
 use crate::contract::Cells;
 use crate::file::{Batch, SortKey};
 use crate::value::ParamValue;
@@ -101,6 +103,17 @@ impl Statement {
             }
         }
     }
+}
+
+/// Returns the recheck statement as a worker would run it, or `None` if the goal has no
+/// repair.
+pub fn recheck_query(goal: &Goal) -> Result<Option<Statement>, GoalError> {
+    if goal.repair.is_none() || !goal.has_recheck() {
+        return Ok(None);
+    }
+    let query = recheck_statement(goal, numbered_placeholder);
+    let values = recheck_values(goal, &dummy_subject(goal), Timestamp::EPOCH)?;
+    Ok(Some(Statement { text: query.text, values, prefix_len: Some(query.prefix_len) }))
 }
 
 /// A range of each fileserver's rows.

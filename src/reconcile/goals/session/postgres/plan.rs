@@ -10,8 +10,8 @@ use super::{
     BackendHandle, PgConnector, SessionError, arguments, close, dynamic_sql, explain_error, open,
     tune_planner,
 };
-use crate::session::plan::{LARGE_ROW_COUNT, LARGE_TABLES, recheck_query, table_scans};
-use crate::session::statement::Statement;
+use crate::session::scans::{LARGE_ROW_COUNT, LARGE_TABLES, table_scans};
+use crate::session::statement::{Statement, recheck_query};
 use crate::session::{CHECK_TIMEOUT, GoalError};
 use crate::value::ParamValue;
 use crate::{Goal, SqlEngine};

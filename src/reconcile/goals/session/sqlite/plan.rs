@@ -8,8 +8,8 @@ use trued_model::Timestamp;
 use trued_model::goal_check::QueryPlan;
 
 use super::{Session, SessionError, SqliteConnector, arguments, dynamic_sql, explain_error};
-use crate::session::plan::{LARGE_TABLES, recheck_query, table_scans};
-use crate::session::statement::Statement;
+use crate::session::scans::{LARGE_TABLES, table_scans};
+use crate::session::statement::{Statement, recheck_query};
 use crate::session::{CHECK_TIMEOUT, GoalError};
 use crate::value::ParamValue;
 use crate::{Goal, SqlEngine};
