@@ -41,6 +41,7 @@ mod postgres;
 mod query_result;
 mod rechecks;
 mod rows;
+mod rules;
 mod scans;
 mod shared_batch;
 mod sqlite;

@@ -13,42 +13,18 @@ use trued_model::published::owner_of;
 use trued_model::recovery_hold::Location;
 
 use super::trial;
+use crate::session::GoalError;
 use crate::session::statement::{MAX_FLEET_ROWS, Snapshot, Statement};
-use crate::session::{GoalError, GoalEvaluator};
 use crate::value::ParamValue;
 use crate::{Goal, SqlEngine};
 
 /// The repository has no ID yet. Real ones are positive.
-pub(super) const ID: RepositoryId = RepositoryId(0);
+pub(in crate::session) const ID: RepositoryId = RepositoryId(0);
 
 /// The columns of `repositories` that are known at creation. A rule that reads another one fails.
-const KNOWN_COLUMNS: &str = "id, name, owner, kind, object_format, bytes, replication_factor, \
-    version, created_at, last_used_at, parent_id, last_pushed_at, last_read_at, removed_at";
-
-impl GoalEvaluator {
-    /// Rejects a valid strict rule that would fail for a new repository, and so refuse every
-    /// creation. Executes no query of the rule.
-    pub(crate) async fn check_known_columns(&self, rule: &Goal) -> Result<(), GoalError> {
-        let schema = schema(self.engine());
-        let prefix = format!(
-            r"WITH repositories AS (SELECT {KNOWN_COLUMNS} FROM {schema}repositories)
-              SELECT *
-                FROM ("
-        );
-        let mut narrowed = rule.clone();
-        narrowed.query.surround(&prefix, ") AS narrowed");
-        match self.checked_columns(&narrowed).await {
-            Err(error) if error.is_definition_error => {
-                let message = format!(
-                    "a strict rule must hold from a repository's creation, when only these \
-                     columns of `repositories` are known: {KNOWN_COLUMNS}; use a label instead"
-                );
-                Err(GoalError::definition(rule.format_error(rule.query.file_offset(0), message)))
-            }
-            checked => checked.map(drop),
-        }
-    }
-}
+pub(in crate::session) const KNOWN_COLUMNS: &str = "id, name, owner, kind, object_format, bytes, \
+    replication_factor, version, created_at, last_used_at, parent_id, last_pushed_at, \
+    last_read_at, removed_at";
 
 /// Returns the fileservers that the rule forbids for the repository.
 ///
@@ -184,7 +160,7 @@ fn assume_location(mut statement: Statement, location: &Location, schema: &str) 
 
 /// Returns the prefix that names a real table inside the expression that replaces it. SQLite takes
 /// an unqualified name for a recursive reference.
-pub(super) const fn schema(engine: SqlEngine) -> &'static str {
+pub(in crate::session) const fn schema(engine: SqlEngine) -> &'static str {
     match engine {
         SqlEngine::Sqlite => "main.",
         SqlEngine::Postgres => "",
