@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use toml::de::{DeTable, DeValue};
 use trued_controller::WebhookSettings;
-use trued_model::settings::{Key, RawValue};
+use trued_model::settings::{Key, RawValue, value};
 use trued_worker::ProgramSettings;
 
 use crate::keys::{self, Input, KEYS};
@@ -272,6 +272,37 @@ impl ConfigLayers {
     }
 }
 
+impl Config {
+    /// Completes the layered values: adds the named sections, puts the password from
+    /// `database.password_file` into `database.url`, and applies `outbound.ca_file`.
+    pub fn from_layers(layers: &ConfigLayers) -> Result<Self, ConfigError> {
+        let mut config = layers.parsed().clone();
+        if let Some(path) = config.database.password_file.clone() {
+            let text = std::fs::read_to_string(&path)
+                .map_err(|error| ConfigError::Unreadable { path, reason: error.to_string() })?;
+            // A service manager supplies an empty file when no password is set.
+            let password = text.trim_end_matches(['\r', '\n']);
+            if !password.is_empty() {
+                config.database.url = value::with_password(&config.database.url, password);
+            }
+        }
+
+        config.outbound.load_roots().map_err(|error| {
+            let key = "outbound.ca_file";
+            value_error(key, layers.origin(key), &format!("{error:#}"))
+        })?;
+        if let Some(file) = &config.outbound.ca_file {
+            for url in [&mut config.database.url, &mut config.database.goals_url] {
+                *url = value::with_root_certificate(url, file);
+            }
+        }
+
+        config.programs = layers.programs()?;
+        config.webhooks = layers.webhooks(&config.outbound.roots)?;
+        Ok(config)
+    }
+}
+
 /// A configuration file that is being read.
 #[derive(Clone, Copy)]
 struct SourceFile<'a> {
@@ -323,7 +354,7 @@ fn unknown_key_error(name: &str, origin: &ConfigOrigin) -> ConfigError {
     }
 }
 
-pub(crate) fn value_error(name: &str, origin: &ConfigOrigin, reason: &str) -> ConfigError {
+fn value_error(name: &str, origin: &ConfigOrigin, reason: &str) -> ConfigError {
     ConfigError::Value {
         origin: origin.to_string(),
         key: name.to_owned(),

@@ -10,7 +10,7 @@ use trued_controller::{
 };
 use trued_db::settings::{BackpressureSettings, DatabaseSettings};
 use trued_jwt::JwtSettings;
-use trued_model::settings::{Field, value};
+use trued_model::settings::Field;
 use trued_notify::RedisSettings;
 use trued_replication::push::PushSettings;
 use trued_router::{LfsSettings, RouteCacheSettings, RouterSettings, SshSettings};
@@ -19,8 +19,6 @@ use trued_upstream::OutboundSettings;
 use trued_worker::{
     BackupSettings, ProgramSettings, QueueSettings, RecoverySettings, WorkerSettings,
 };
-
-use crate::layers::{ConfigError, ConfigLayers, value_error};
 
 /// The complete configuration, with one field per section.
 #[derive(Debug, Clone, Default)]
@@ -59,35 +57,6 @@ pub struct Config {
 }
 
 impl Config {
-    /// Completes the layered values: adds the named sections, puts the password from
-    /// `database.password_file` into `database.url`, and applies `outbound.ca_file`.
-    pub fn from_layers(layers: &ConfigLayers) -> Result<Self, ConfigError> {
-        let mut config = layers.parsed().clone();
-        if let Some(path) = config.database.password_file.clone() {
-            let text = std::fs::read_to_string(&path)
-                .map_err(|error| ConfigError::Unreadable { path, reason: error.to_string() })?;
-            // A service manager supplies an empty file when no password is set.
-            let password = text.trim_end_matches(['\r', '\n']);
-            if !password.is_empty() {
-                config.database.url = value::with_password(&config.database.url, password);
-            }
-        }
-
-        config.outbound.load_roots().map_err(|error| {
-            let key = "outbound.ca_file";
-            value_error(key, layers.origin(key), &format!("{error:#}"))
-        })?;
-        if let Some(file) = &config.outbound.ca_file {
-            for url in [&mut config.database.url, &mut config.database.goals_url] {
-                *url = value::with_root_certificate(url, file);
-            }
-        }
-
-        config.programs = layers.programs()?;
-        config.webhooks = layers.webhooks(&config.outbound.roots)?;
-        Ok(config)
-    }
-
     /// Returns each section's name and keys, in the order of `trued config show` and the reference.
     pub(crate) fn sections(&mut self) -> Vec<(&'static str, Vec<Field<'_>>)> {
         vec![
