@@ -1,6 +1,5 @@
 //! API types for completion forecasts.
 
-use crate::FleetStatus;
 use serde::{Deserialize, Serialize};
 use trued_model::humanize::format_number;
 use utoipa::ToSchema;
@@ -33,19 +32,6 @@ pub struct BacklogForecast {
 }
 
 impl BacklogForecast {
-    /// Combines per-goal forecasts. Returns `None` if there is no progress.
-    pub fn of(status: &FleetStatus) -> Option<Self> {
-        let forecasts = &status.forecasts;
-        let mut unmet = status.goals.iter().filter(|goal| goal.findings > 0);
-        let is_open_ended = unmet.any(|goal| goal.is_paused() || goal.is_lower_bound);
-        let estimates: Option<Vec<i64>> = forecasts.iter().map(|goal| goal.seconds).collect();
-        // Goals are repaired in parallel, so the slowest one determines the time.
-        let longest = estimates.and_then(|estimates| estimates.into_iter().max());
-        let seconds = if is_open_ended { None } else { longest };
-        let per_hour: i64 = forecasts.iter().map(|goal| goal.per_hour).sum();
-        (per_hour > 0).then_some(Self { per_hour, seconds })
-    }
-
     /// Formats the rate, for example `41/min`.
     pub fn rate(&self) -> String {
         match self.per_hour {

@@ -2,8 +2,8 @@
 
 use crate::operation::operations;
 use crate::{
-    CapacitySummary, ComponentStatus, DrainSummary, FileserverSummary, GoalForecast, GoalPause,
-    HealthReport, RoleCount, TrafficSummary, mutes,
+    BacklogForecast, CapacitySummary, ComponentStatus, DrainSummary, FileserverSummary,
+    GoalForecast, GoalPause, HealthReport, RoleCount, TrafficSummary, mutes,
 };
 use serde::{Deserialize, Serialize};
 use trued_db::report::rows::RepositoryCounts;
@@ -107,6 +107,21 @@ impl FleetStatus {
             self.repositories.is_none().then(|| "repositories are not counted yet".to_owned()),
         ];
         causes.into_iter().flatten().collect()
+    }
+}
+
+impl BacklogForecast {
+    /// Combines per-goal forecasts. Returns `None` if there is no progress.
+    pub fn of(status: &FleetStatus) -> Option<Self> {
+        let forecasts = &status.forecasts;
+        let mut unmet = status.goals.iter().filter(|goal| goal.findings > 0);
+        let is_open_ended = unmet.any(|goal| goal.is_paused() || goal.is_lower_bound);
+        let estimates: Option<Vec<i64>> = forecasts.iter().map(|goal| goal.seconds).collect();
+        // Goals are repaired in parallel, so the slowest one determines the time.
+        let longest = estimates.and_then(|estimates| estimates.into_iter().max());
+        let seconds = if is_open_ended { None } else { longest };
+        let per_hour: i64 = forecasts.iter().map(|goal| goal.per_hour).sum();
+        (per_hour > 0).then_some(Self { per_hour, seconds })
     }
 }
 
