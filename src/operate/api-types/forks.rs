@@ -3,7 +3,6 @@
 use crate::operation::operations;
 use crate::{ChangeResponse, PageQuery, RepositoryList};
 use serde::{Deserialize, Serialize};
-use trued_model::id::RepositoryId;
 use trued_model::labels::Labels;
 use utoipa::ToSchema;
 
@@ -53,13 +52,4 @@ pub struct ForkRepositoryRequest {
     /// Validate the request without changing anything.
     #[serde(default)]
     pub dry_run: bool,
-}
-
-/// The repository that a fork was made from.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct ForkParent {
-    /// Repository ID.
-    pub id: RepositoryId,
-    /// Its current name; null if it was removed.
-    pub name: Option<String>,
 }

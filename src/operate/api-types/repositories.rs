@@ -1,9 +1,7 @@
 //! API types for repositories and their replicas.
 
 use crate::operation::operations;
-use crate::{
-    BackupStatus, ChangeResponse, ForkParent, MirrorDetails, PageQuery, QuarantinedReplicaDetails,
-};
+use crate::{BackupStatus, ChangeResponse, MirrorDetails, PageQuery, QuarantinedReplicaDetails};
 use serde::{Deserialize, Serialize};
 use trued_db::report::rows::LaggingReplicaRow;
 use trued_model::fleet::{Availability, ObjectFormat, ReplicaState};
@@ -194,6 +192,15 @@ pub struct RepositoryDetails {
     /// Quarantined replicas, which serve no requests.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub quarantined: Vec<QuarantinedReplicaDetails>,
+}
+
+/// The repository that a fork was made from.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ForkParent {
+    /// Repository ID.
+    pub id: RepositoryId,
+    /// Its current name; null if it was removed.
+    pub name: Option<String>,
 }
 
 trued_model::keyword_enum!(
