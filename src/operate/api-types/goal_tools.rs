@@ -1,7 +1,7 @@
-//! API types for queries, query plans, evaluation history and pauses.
+//! API types for queries, query plans and evaluation history.
 
+use crate::HistoryQuery;
 use crate::operation::operations;
-use crate::{GoalSummary, HistoryQuery};
 use serde::{Deserialize, Serialize};
 use trued_db::report::rows::EvaluationRow;
 use trued_model::Timestamp;
@@ -71,29 +71,6 @@ pub struct QueryRequest {
 pub struct ViewList {
     /// The stable ones come first.
     pub views: Vec<PublishedView>,
-}
-
-/// An active pause of a goal.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct GoalPause {
-    /// User who paused the goal.
-    pub by: String,
-    /// Reason for the pause.
-    pub reason: String,
-    /// When the pause expires; null if it lasts until resumed.
-    pub until: Option<Timestamp>,
-    /// When the pause started.
-    pub since: Timestamp,
-    /// Whether the pause has no effect because the goal has no repair.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub no_effect: bool,
-}
-
-impl GoalSummary {
-    /// Whether a pause is blocking the goal's repairs.
-    pub fn is_paused(&self) -> bool {
-        self.paused.as_ref().is_some_and(|pause| !pause.no_effect)
-    }
 }
 
 /// The database's plan for a goal's query.

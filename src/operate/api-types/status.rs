@@ -3,7 +3,7 @@
 use crate::operation::operations;
 use crate::{
     BacklogForecast, CapacitySummary, ComponentStatus, DrainSummary, FileserverSummary,
-    GoalForecast, GoalPause, HealthReport, RoleCount, TrafficSummary, mutes,
+    GoalForecast, HealthReport, RoleCount, TrafficSummary, mutes,
 };
 use serde::{Deserialize, Serialize};
 use trued_db::report::rows::RepositoryCounts;
@@ -219,6 +219,11 @@ pub struct GoalSummary {
 }
 
 impl GoalSummary {
+    /// Whether a pause is blocking the goal's repairs.
+    pub fn is_paused(&self) -> bool {
+        self.paused.as_ref().is_some_and(|pause| !pause.no_effect)
+    }
+
     /// Whether the goal is unmet, unknown, invalid or paused.
     pub fn is_notable(&self) -> bool {
         !self.state.is_settled() || self.error.is_some() || self.is_paused()
@@ -228,6 +233,22 @@ impl GoalSummary {
     pub fn is_routine(&self) -> bool {
         self.severity == Some(Severity::Routine)
     }
+}
+
+/// An active pause of a goal.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct GoalPause {
+    /// User who paused the goal.
+    pub by: String,
+    /// Reason for the pause.
+    pub reason: String,
+    /// When the pause expires; null if it lasts until resumed.
+    pub until: Option<Timestamp>,
+    /// When the pause started.
+    pub since: Timestamp,
+    /// Whether the pause has no effect because the goal has no repair.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub no_effect: bool,
 }
 
 /// Backlog counts.
