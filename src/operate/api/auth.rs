@@ -63,15 +63,6 @@ const PROXY_HEADERS: [&str; 4] = ["forwarded", "x-forwarded-for", "x-real-ip", "
 /// Characters of a request's path that are logged. The client chooses the path.
 const MAX_LOGGED_PATH_CHARS: usize = 255;
 
-/// Authentication settings of the API listener.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct AuthConfig {
-    /// Whether a local request without a token gets the admin role.
-    pub trusts_loopback: bool,
-    /// Whether browsers connect over TLS, directly or through a proxy. Marks cookies `Secure`.
-    pub secure: bool,
-}
-
 /// The authenticated user of a web UI request.
 #[derive(Debug, Clone)]
 pub struct UiUser {

@@ -1,6 +1,5 @@
 //! State shared by all handlers.
 
-use super::auth::AuthConfig;
 use axum::extract::FromRef;
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
@@ -19,6 +18,15 @@ pub struct ApiState {
     pub issuers: Arc<Issuers>,
     /// Cancelled when shutdown is requested, while requests are still served.
     pub shutdown_requested: CancellationToken,
+}
+
+/// Authentication settings of the API listener.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct AuthConfig {
+    /// Whether a local request without a token gets the admin role.
+    pub trusts_loopback: bool,
+    /// Whether browsers connect over TLS, directly or through a proxy. Marks cookies `Secure`.
+    pub secure: bool,
 }
 
 impl FromRef<ApiState> for Admin {

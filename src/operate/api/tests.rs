@@ -1,6 +1,6 @@
 //! Tests the API against a scratch database, using the requests that the CLI sends.
 
-use super::auth::AuthConfig;
+use super::state::AuthConfig;
 use super::{ApiState, router};
 use axum::body::{Body, to_bytes};
 use axum::extract::ConnectInfo;

@@ -7,7 +7,7 @@ use tokio_util::sync::CancellationToken;
 use trued_admin::Admin;
 use trued_admin::state::GracePeriods;
 use trued_api::ApiState;
-use trued_api::auth::AuthConfig;
+use trued_api::state::AuthConfig;
 use trued_db::Database;
 use trued_goals::session::GoalEvaluator;
 use trued_model::checksum::ChecksumKey;

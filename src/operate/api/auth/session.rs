@@ -1,9 +1,8 @@
 //! Browser sessions. At login, a token is exchanged for a session cookie, so the browser never
 //! stores the token.
 
-use super::AuthConfig;
 use crate::error::ApiError;
-use crate::state::ApiState;
+use crate::state::{ApiState, AuthConfig};
 use axum::extract::State;
 use axum::http::{HeaderMap, header};
 use axum::response::{IntoResponse as _, Redirect, Response};
