@@ -22,6 +22,7 @@ pub mod csrf;
 pub mod session;
 mod single_sign_on;
 
+use super::assets;
 use super::error::ApiError;
 use super::state::ApiState;
 use super::ui::security_headers;
@@ -48,14 +49,8 @@ use trued_runtime::origin;
 use trued_runtime::telemetry::LogLimit;
 
 /// Paths that need no authentication.
-pub const PUBLIC_PATHS: &[&str] = &[
-    "/livez",
-    "/readyz",
-    "/login",
-    security_headers::STYLE,
-    security_headers::SCRIPT,
-    security_headers::ICON,
-];
+pub const PUBLIC_PATHS: &[&str] =
+    &["/livez", "/readyz", "/login", assets::STYLE, assets::SCRIPT, assets::ICON];
 
 /// Headers added by proxies. A request that has one is never treated as local.
 const PROXY_HEADERS: [&str; 4] = ["forwarded", "x-forwarded-for", "x-real-ip", "via"];

@@ -3,6 +3,7 @@
 //! [`trued_api_types`] declares the operations of the API, and the functions of [`trued_admin`]
 //! handle them. The [`auth`] middleware authenticates and authorizes each request first.
 
+mod assets;
 pub mod auth;
 mod dispatch;
 mod endpoint;

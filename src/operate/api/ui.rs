@@ -31,8 +31,8 @@ mod search;
 pub mod security_headers;
 mod traffic;
 
-use super::auth;
 use super::state::ApiState;
+use super::{assets, auth};
 use axum::Router;
 use axum::middleware::from_fn_with_state;
 use axum::routing::{get, post};
@@ -62,10 +62,10 @@ pub fn routes() -> Router<ApiState> {
         .route("/help", get(help::index))
         .route("/help/{*page}", get(help::show))
         .route("/login", get(login::show))
-        .route(security_headers::STYLE, get(security_headers::style))
-        .route(security_headers::SCRIPT, get(security_headers::script))
-        .route(security_headers::EDITOR_SCRIPT, get(security_headers::editor_script))
-        .route(security_headers::ICON, get(security_headers::icon));
+        .route(assets::STYLE, get(assets::style))
+        .route(assets::SCRIPT, get(assets::script))
+        .route(assets::EDITOR_SCRIPT, get(assets::editor_script))
+        .route(assets::ICON, get(assets::icon));
     let action_routes = Router::new()
         .route("/fileservers/{name}/intent", post(fileserver::set_intent))
         .route("/goals/{name}/pause", post(goal::pause))
