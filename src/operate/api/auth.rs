@@ -23,9 +23,8 @@ pub mod session;
 mod single_sign_on;
 
 use super::assets;
-use super::error::ApiError;
+use super::error::{ApiError, accepts_html};
 use super::state::ApiState;
-use super::ui::security_headers;
 use axum::body::Body;
 use axum::extract::{ConnectInfo, FromRequestParts, Request, State};
 use axum::http::request::Parts;
@@ -265,7 +264,7 @@ fn unauthenticated_response(request: &Request) -> Response {
     let uri = request.uri();
     if *request.method() == Method::GET
         && !uri.path().starts_with("/api/")
-        && security_headers::accepts_html(request.headers())
+        && accepts_html(request.headers())
     {
         let next = uri.path_and_query().map_or("/", |path| path.as_str());
         let next = percent_encoding::utf8_percent_encode(next, percent_encoding::NON_ALPHANUMERIC);

@@ -2,7 +2,7 @@
 
 use axum::Json;
 use axum::body::to_bytes;
-use axum::http::{HeaderValue, StatusCode, Uri, header};
+use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use trued_admin::{AdminError, ErrorKind};
 use trued_api_types::ErrorBody;
@@ -147,4 +147,12 @@ pub async fn normalize_rejection(response: Response) -> Response {
 /// Fallback handler for unknown paths.
 pub async fn path_not_found(uri: Uri) -> ApiError {
     ApiError::not_found(format!("path {} not found", uri.path())).hint("the API is under /api/v1")
+}
+
+/// Whether the client accepts HTML.
+pub(crate) fn accepts_html(headers: &HeaderMap) -> bool {
+    headers
+        .get(header::ACCEPT)
+        .and_then(|accept| accept.to_str().ok())
+        .is_some_and(|accept| accept.contains("text/html"))
 }

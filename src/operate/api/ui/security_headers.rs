@@ -2,11 +2,11 @@
 
 use super::filters;
 use super::layout::PageLayout;
-use crate::error::{self, ApiError};
+use crate::error::{self, ApiError, accepts_html};
 use askama::Template;
 use axum::body::to_bytes;
 use axum::extract::Request;
-use axum::http::{HeaderMap, HeaderName, HeaderValue, header};
+use axum::http::{HeaderName, HeaderValue, header};
 use axum::middleware::Next;
 use axum::response::{Html, IntoResponse, Response};
 use trued_api_types::ErrorBody;
@@ -49,14 +49,6 @@ pub async fn apply(request: Request, next: Next) -> Response {
     // Responses are time-sensitive and specific to the user.
     headers.entry(header::CACHE_CONTROL).or_insert(HeaderValue::from_static("no-store"));
     response
-}
-
-/// Whether the client accepts HTML.
-pub fn accepts_html(headers: &HeaderMap) -> bool {
-    headers
-        .get(header::ACCEPT)
-        .and_then(|accept| accept.to_str().ok())
-        .is_some_and(|accept| accept.contains("text/html"))
 }
 
 /// Renders an error response as a page with the same status.
