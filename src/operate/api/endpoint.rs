@@ -5,10 +5,10 @@
 
 mod decode;
 mod handler;
+mod schemas;
 
 use super::auth::{self, Authenticated, csrf};
 use super::error::ApiError;
-use super::openapi::OperationSchemas;
 use super::state::ApiState;
 use axum::body::Body;
 use axum::extract::{Query, Request, State};
@@ -18,6 +18,7 @@ use axum::routing::{MethodFilter, MethodRouter};
 use axum::{Json, Router};
 use decode::{DecodeParameter, DecodeRequest, RawRequest};
 use handler::Handler;
+pub(crate) use schemas::OperationSchemas;
 use std::pin::Pin;
 use std::sync::Arc;
 use trued_admin::Admin;

@@ -1,9 +1,9 @@
 //! Decodes the path parameter and the request of an operation. Each decoder also states its schema,
 //! so the OpenAPI document describes what the server accepts.
 
+use super::OperationSchemas;
 use crate::auth::csrf;
 use crate::error::ApiError;
-use crate::openapi::OperationSchemas;
 use axum::Json;
 use axum::body::{Body, Bytes};
 use axum::extract::rejection::MissingJsonContentType;

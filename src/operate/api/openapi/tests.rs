@@ -1,7 +1,7 @@
 //! Checks that the OpenAPI document matches the routes and is self-consistent.
 
 use super::*;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 fn collect_refs(value: &Value, found: &mut BTreeSet<String>) {
     match value {
