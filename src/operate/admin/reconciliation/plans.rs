@@ -26,36 +26,73 @@ pub async fn plan(
     operator: Operator,
     request: PlanRequest,
 ) -> Result<PlanResponse, AdminError> {
+    check_roles(&operator, &request)?;
     let PlanRequest { source, fixtures, scenario, before_apply } = request;
-    // A single SQLite function over large values cannot be interrupted, so viewers must not run
-    // their own queries.
-    if !matches!(source, None | Some(ChangeSource::Revision(_))) || !fixtures.is_empty() {
-        check_role(&operator, OperatorRole::Planner)?;
-    }
-    if before_apply {
-        check_role(&operator, OperatorRole::Operator)?;
-    }
 
     // The watcher of `trued up` needs a slot too, so it is awaited without holding one.
     sync_files(admin).await;
     let slots = &admin.review_slots;
     let _slot = if before_apply { slots.for_change().await? } else { slots.for_plan().await? };
     check_evacuation(admin, &scenario).await?;
-    let is_change = source.is_some();
-    let mut proposal = review(admin, admin.definitions.refresh().await?, source).await?;
-    let mut simulation = None;
-    if proposal.review.errors.is_empty() {
-        if is_change {
-            simulation = simulate(admin, &mut proposal, &fixtures).await;
-        }
-        // An apply meets the real fleet, so a scenario has no part in what the change needs.
-        if !is_change || scenario != Scenario::default() {
-            let proposed = is_change.then_some(proposal.proposed);
-            let report = admin.simulator.run(proposal.current, proposed, &scenario).await;
-            simulation = Some(report.map_err(simulation_error)?);
-        }
+
+    let current = admin.definitions.refresh().await?;
+    match source {
+        Some(source) => plan_change(admin, current, source, &fixtures, &scenario).await,
+        None => plan_scenario(admin, current, &scenario).await,
     }
-    response(admin, proposal.review, simulation).await
+}
+
+fn check_roles(operator: &Operator, request: &PlanRequest) -> Result<(), AdminError> {
+    // A single SQLite function over large values cannot be interrupted, so viewers must not run
+    // their own queries.
+    let has_own_files = !matches!(request.source, None | Some(ChangeSource::Revision(_)));
+    if has_own_files || !request.fixtures.is_empty() {
+        check_role(operator, OperatorRole::Planner)?;
+    }
+    if request.before_apply {
+        check_role(operator, OperatorRole::Operator)?;
+    }
+    Ok(())
+}
+
+/// Predicts what a change needs and which repairs would follow it in the scenario.
+async fn plan_change(
+    admin: &Admin,
+    current: Arc<Definitions>,
+    source: ChangeSource,
+    fixtures: &BTreeMap<String, String>,
+    scenario: &Scenario,
+) -> Result<PlanResponse, AdminError> {
+    let mut proposal = review(admin, current, source).await?;
+    if !proposal.review.errors.is_empty() {
+        return response(admin, proposal.review, None).await;
+    }
+
+    // An apply meets the real fleet, so a scenario has no part in what the change needs.
+    let on_real_fleet = simulate(admin, &mut proposal, fixtures).await;
+    if *scenario == Scenario::default() {
+        return response(admin, proposal.review, on_real_fleet).await;
+    }
+
+    let report = admin.simulator.run(proposal.current, Some(proposal.proposed), scenario).await;
+    response(admin, proposal.review, Some(report.map_err(simulation_error)?)).await
+}
+
+/// Predicts the repairs that the revision in force would make in the scenario.
+async fn plan_scenario(
+    admin: &Admin,
+    current: Arc<Definitions>,
+    scenario: &Scenario,
+) -> Result<PlanResponse, AdminError> {
+    // Stored files can have errors too, if another version of trued reviewed them.
+    let files = current.files.operator.clone();
+    let unchanged = trued_revisions::review(&admin.db, &admin.source, current, files).await?;
+    if !unchanged.review.errors.is_empty() {
+        return response(admin, unchanged.review, None).await;
+    }
+
+    let report = admin.simulator.run(unchanged.current, None, scenario).await;
+    response(admin, unchanged.review, Some(report.map_err(simulation_error)?)).await
 }
 
 /// Runs the fixtures and the simulation of a valid change, and adds what they demand to its review.
@@ -110,9 +147,9 @@ fn simulation_error(error: SimulationError) -> AdminError {
 pub(crate) async fn review(
     admin: &Admin,
     current: Arc<Definitions>,
-    source: Option<ChangeSource>,
+    source: ChangeSource,
 ) -> Result<Proposal, AdminError> {
-    let ends_hold = source.is_some() && recovery_hold::awaits_policy(&admin.db).await?;
+    let ends_hold = recovery_hold::awaits_policy(&admin.db).await?;
     let files = operator_files(admin, &current, source).await?;
     let review = trued_revisions::review(&admin.db, &admin.source, current, files);
     let mut proposal = review.await?;
@@ -127,20 +164,19 @@ pub(crate) async fn review(
 async fn operator_files(
     admin: &Admin,
     current: &Definitions,
-    source: Option<ChangeSource>,
+    source: ChangeSource,
 ) -> Result<DefinitionFiles, AdminError> {
     match source {
-        None => Ok(current.files.operator.clone()),
-        Some(ChangeSource::Files(files)) => Ok(files),
-        Some(ChangeSource::Edit(edited)) => {
+        ChangeSource::Files(files) => Ok(files),
+        ChangeSource::Edit(edited) => {
             let mut files = current.files.operator.clone();
             files.extend(edited);
             Ok(files)
         }
-        Some(ChangeSource::Remove(goal)) => without_goal(current, &goal),
-        Some(ChangeSource::Set(values)) => trued_revisions::set_values(current, &values)
+        ChangeSource::Remove(goal) => without_goal(current, &goal),
+        ChangeSource::Set(values) => trued_revisions::set_values(current, &values)
             .map_err(|error| AdminError::bad_request(error.to_string())),
-        Some(ChangeSource::Revision(number)) => {
+        ChangeSource::Revision(number) => {
             find_revision(admin, number).await?;
             Ok(revisions::files(&admin.db, number).await?.operator)
         }

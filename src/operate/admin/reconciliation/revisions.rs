@@ -46,7 +46,7 @@ pub async fn apply(
         check_after_rebuild(&operator, &request.source)?;
     }
 
-    let mut proposal = plans::review(admin, current, Some(request.source.clone())).await?;
+    let mut proposal = plans::review(admin, current, request.source.clone()).await?;
     if !proposal.review.errors.is_empty() {
         return Err(invalid(&proposal.review.errors));
     }
