@@ -1,7 +1,7 @@
 //! Exit codes, and the error type that carries one.
 
-use crate::output::escape_control_chars;
 use trued_admin::{AdminError, ErrorKind as AdminErrorKind};
+use trued_model::humanize::escape_control_chars;
 pub use trued_server::error::format_chain;
 use trued_server::{ErrorKind as ServerErrorKind, ServerError};
 
