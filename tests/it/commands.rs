@@ -302,7 +302,7 @@ fn every_command_has_documented_json_and_exit_code() {
     up.run_ok(&["component", "add", "worker", "w-8"]);
     let known: BTreeSet<&str> =
         COMMANDS.iter().map(|(path, ..)| *path).chain(SKIPPED_COMMANDS).collect();
-    let leaves = trued_cli::help::runnable_commands();
+    let leaves = trued_cli::runnable_commands();
     for path in &leaves {
         assert!(known.contains(path.as_str()), "`trued {path}` is not covered by this test");
     }

@@ -151,6 +151,23 @@ pub fn definition() -> clap::Command {
     help::group_commands(help::shorten_pages(root), GROUPS)
 }
 
+/// Returns the paths of all commands that can run without a subcommand.
+pub fn runnable_commands() -> Vec<String> {
+    fn collect_paths(command: &clap::Command, path: &str, paths: &mut Vec<String>) {
+        if !command.is_subcommand_required_set() && !path.is_empty() {
+            paths.push(path.to_owned());
+        }
+        for subcommand in command.get_subcommands() {
+            let subcommand_path = format!("{path} {}", subcommand.get_name());
+            collect_paths(subcommand, subcommand_path.trim_start(), paths);
+        }
+    }
+
+    let mut paths = Vec::new();
+    collect_paths(&definition(), "", &mut paths);
+    paths
+}
+
 /// Parses a command line. A request for help or the version is also an error.
 pub fn parse(line: impl Iterator<Item = OsString>) -> Result<Arguments, clap::Error> {
     args::parse(definition(), line)

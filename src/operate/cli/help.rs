@@ -1,6 +1,5 @@
 //! Lays out `--help` and the manual pages: examples, groups of commands and global options.
 
-use crate::commands::definition;
 use clap::{Arg, ArgAction, Command};
 use std::fmt::Write as _;
 
@@ -55,27 +54,10 @@ pub(crate) fn group_commands(root: Command, groups: &[(&str, &[&str])]) -> Comma
     root.help_template(template)
 }
 
-/// Returns the paths of all commands that can run without a subcommand.
-pub fn runnable_commands() -> Vec<String> {
-    fn collect_paths(command: &Command, path: &str, paths: &mut Vec<String>) {
-        if !command.is_subcommand_required_set() && !path.is_empty() {
-            paths.push(path.to_owned());
-        }
-        for subcommand in command.get_subcommands() {
-            let subcommand_path = format!("{path} {}", subcommand.get_name());
-            collect_paths(subcommand, subcommand_path.trim_start(), paths);
-        }
-    }
-
-    let mut paths = Vec::new();
-    collect_paths(&definition(), "", &mut paths);
-    paths
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::parse;
+    use crate::commands::{definition, parse, runnable_commands};
     use std::ffi::OsString;
 
     /// Splits a command line as a shell would, stopping at a redirection or pipe.

@@ -29,12 +29,14 @@ mod command_hint;
 mod confirm;
 mod deadline;
 pub mod failure;
-pub mod help;
+mod help;
 mod lfs;
 pub mod output;
 mod remedy;
 pub mod settings;
 mod watch;
+
+pub use commands::runnable_commands;
 
 use failure::Exit;
 use std::process::ExitCode;

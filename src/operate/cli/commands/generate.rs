@@ -115,7 +115,7 @@ mod tests {
     fn generates_a_page_for_every_command() {
         let directory = tempfile::tempdir().unwrap();
         manual(&[], Some(directory.path())).unwrap();
-        for path in crate::help::runnable_commands() {
+        for path in commands::runnable_commands() {
             let page = directory.path().join(format!("trued-{}.1", path.replace(' ', "-")));
             let text = std::fs::read_to_string(&page).expect(&path);
             assert!(text.contains("Example:"), "{path}: {text}");
