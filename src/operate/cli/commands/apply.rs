@@ -2,7 +2,6 @@
 //! it, apply it and wait for its repairs.
 
 use super::plan;
-use super::policy::revisions::active_number;
 use crate::args::{ChangeArgs, GlobalArgs, OutputFormat};
 use crate::client::ApiClient;
 use crate::command_hint::command;
@@ -17,7 +16,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 use trued_api_types::{
     ApplyRequest, ApplyRevision, ChangeSource, ConvergenceQuery, EvaluateGoals,
-    EvaluateGoalsRequest, GetConvergence, PlanChange, PlanRequest, PlanResponse,
+    EvaluateGoalsRequest, GetConvergence, HistoryQuery, ListRevisions, PlanChange, PlanRequest,
+    PlanResponse,
 };
 use trued_model::revision::{ChangeReview, DefinitionFiles, RiskKind};
 use trued_model::settings::value;
@@ -92,6 +92,16 @@ async fn new_request(
     reason: String,
 ) -> anyhow::Result<ApplyRequest> {
     Ok(ApplyRequest::new(source, active_number(&ApiClient::new(global)?).await?, reason))
+}
+
+/// Returns the number of the revision in force.
+pub(super) async fn active_number(client: &ApiClient) -> anyhow::Result<i64> {
+    let query = HistoryQuery { before: None, limit: Some(1) };
+    let list = client.call_with(ListRevisions, &query).await?;
+    let active = list.revisions.first().ok_or_else(|| {
+        CliError::new(Exit::Failed, "the fleet has no revision").hint("run `trued migrate`")
+    })?;
+    Ok(active.number)
 }
 
 /// Completes the request from the flags or a question, and sends it. An apply returns its plan, so

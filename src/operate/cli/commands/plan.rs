@@ -1,7 +1,6 @@
 //! `trued plan`: shows what a change of goals, or an event in the fleet, would do.
 
 use super::goal::files;
-use super::policy::revisions;
 use crate::args::GlobalArgs;
 use crate::client::ApiClient;
 use crate::deadline::with_progress;
@@ -14,7 +13,9 @@ use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 use trued_api_types::{ChangeSource, PlanChange, PlanRequest, PlanResponse};
 use trued_goals::library;
-use trued_model::revision::{ChangeReview, DefinitionFiles, GoalPreview, POLICY_FILE, RiskKind};
+use trued_model::revision::{
+    ChangeReview, DefinitionFiles, FileChange, GoalPreview, POLICY_FILE, RiskKind,
+};
 use trued_model::simulation::{NewFileserver, Scenario, SimulationReport};
 use trued_model::storage_limit::REFUSES_GROWTH;
 
@@ -182,7 +183,7 @@ pub(super) fn render_effects(plan: &PlanResponse) -> String {
     if !text.is_empty() {
         text.push('\n');
     }
-    text += &revisions::format_diffs(&review.changes);
+    text += &format_diffs(&review.changes);
     for goal in &review.goals {
         let _ = writeln!(text, "{}", format_preview(goal, &plan.names));
     }
@@ -235,6 +236,15 @@ fn format_preview(goal: &GoalPreview, names: &BTreeMap<String, String>) -> Strin
         let subjects = counted(effect.subjects, "subject");
         let _ =
             writeln!(text, "  DESTRUCTIVE: {}: {subjects} now, then {budget}", effect.description);
+    }
+    text
+}
+
+/// Formats each change as a unified diff, followed by an empty line.
+pub(super) fn format_diffs(changes: &[FileChange]) -> String {
+    let mut text = String::new();
+    for change in changes {
+        let _ = writeln!(text, "{}\n", change.unified_diff().trim_end());
     }
     text
 }

@@ -1,7 +1,7 @@
 //! `trued policy`: its subcommands and their dispatch.
 
 mod repairs;
-pub(super) mod revisions;
+mod revisions;
 mod values;
 
 use super::apply::{self, ApplyArgs};
@@ -105,7 +105,7 @@ async fn rollback(
     emergency: bool,
     args: ApplyArgs,
 ) -> anyhow::Result<Exit> {
-    let active = revisions::active_number(&ApiClient::new(global)?).await?;
+    let active = apply::active_number(&ApiClient::new(global)?).await?;
     let number = number.unwrap_or(active - 1);
     if number < 1 {
         return Err(CliError::new(Exit::Failed, "there is no earlier revision").into());

@@ -2,15 +2,16 @@
 
 use crate::args::GlobalArgs;
 use crate::client::{ApiClient, pages};
+use crate::commands::apply::active_number;
+use crate::commands::plan::format_diffs;
 use crate::failure::{CliError, Exit};
 use crate::output::{self, counted, format_timestamp, single_line};
 use anyhow::Context as _;
 use clap::Args;
-use std::fmt::Write as _;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use trued_api_types::{GetRevision, HistoryQuery, ListRevisions, RevisionList};
-use trued_model::revision::{DefinitionFiles, FileChange, RevisionFiles};
+use trued_model::revision::{DefinitionFiles, RevisionFiles};
 use trued_runtime::clock;
 
 #[derive(Debug, Args)]
@@ -27,15 +28,6 @@ pub struct ExportArgs {
     /// Export this revision instead of the active one.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(i64).range(1..))]
     pub revision: Option<i64>,
-}
-
-pub async fn active_number(client: &ApiClient) -> anyhow::Result<i64> {
-    let query = HistoryQuery { before: None, limit: Some(1) };
-    let list = client.call_with(ListRevisions, &query).await?;
-    let active = list.revisions.first().ok_or_else(|| {
-        CliError::new(Exit::Failed, "the fleet has no revision").hint("run `trued migrate`")
-    })?;
-    Ok(active.number)
 }
 
 pub(super) async fn list(global: &GlobalArgs, limit: usize) -> anyhow::Result<Exit> {
@@ -73,15 +65,6 @@ pub(super) async fn show(global: &GlobalArgs, number: i64) -> anyhow::Result<Exi
         )
     })?;
     Ok(Exit::Done)
-}
-
-/// Formats each change as a unified diff, followed by an empty line.
-pub fn format_diffs(changes: &[FileChange]) -> String {
-    let mut text = String::new();
-    for change in changes {
-        let _ = writeln!(text, "{}\n", change.unified_diff().trim_end());
-    }
-    text
 }
 
 pub(super) async fn export(global: &GlobalArgs, args: &ExportArgs) -> anyhow::Result<Exit> {
