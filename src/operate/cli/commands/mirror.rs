@@ -3,6 +3,7 @@
 use crate::args::{ChangeArgs, GlobalArgs};
 use crate::client::ApiClient;
 use crate::commands::repo::import;
+use crate::commands::repo::mirror::render;
 use crate::confirm::confirm_by_name;
 use crate::failure::{CliError, Exit};
 use crate::help::examples;
@@ -264,20 +265,4 @@ fn table_row(mirror: &MirrorDetails) -> Vec<String> {
         format_optional_timestamp(mirror.pulled_at, clock::now()),
         problem.map_or_else(|| "-".to_owned(), |text| truncate(text, PROBLEM_WIDTH)),
     ]
-}
-
-pub fn render(mirror: &MirrorDetails) -> String {
-    let note = |label: &str, text: Option<&String>| {
-        text.map_or_else(String::new, |text| format!("{label}: {}\n", output::single_line(text)))
-    };
-    format!(
-        "mirror of {} ({}), pulled every {}\nlag {}; last successful pull: {}\n{}{}",
-        mirror.url,
-        mirror.refs.join(" "),
-        format_duration(mirror.interval_ms.to_duration()),
-        format_duration(mirror.lag_ms.to_duration()),
-        format_optional_timestamp(mirror.pulled_at, clock::now()),
-        note("the last pull failed", mirror.error.as_ref()),
-        note("warning", mirror.lfs_warning.as_ref()),
-    )
 }
