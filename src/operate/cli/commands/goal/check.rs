@@ -110,7 +110,7 @@ async fn check_goals(
 
     let mut outcomes = Vec::new();
     for file in &resolved.paths {
-        let text = read(file).await?;
+        let text = files::read(file).await?;
         let checked = if let Some(url) = &database_url {
             check_on_database(global, url, file, &text).await?
         } else {
@@ -188,12 +188,6 @@ fn list_rules(global: &GlobalArgs) -> anyhow::Result<Exit> {
         output::table(&["RULE", "LEVEL", "RATIONALE", "FIX"], rows)
     })?;
     Ok(Exit::Done)
-}
-
-pub async fn read(file: &Path) -> anyhow::Result<String> {
-    files::validate_path(file)?;
-    let text = library::read_text(file).await;
-    text.map_err(|error| CliError::new(Exit::Failed, error.to_string()).into())
 }
 
 async fn check_on_database(

@@ -1,7 +1,7 @@
 //! Locates the local goals directory and resolves goal names and paths from the command line.
 
 use crate::args::GlobalArgs;
-use crate::failure::CliError;
+use crate::failure::{CliError, Exit};
 use anyhow::Context as _;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -247,6 +247,12 @@ pub fn validate_path(path: &Path) -> Result<(), CliError> {
         )));
     }
     Ok(())
+}
+
+pub async fn read(file: &Path) -> anyhow::Result<String> {
+    validate_path(file)?;
+    let text = library::read_text(file).await;
+    text.map_err(|error| CliError::new(Exit::Failed, error.to_string()).into())
 }
 
 /// Validates the name of a new goal, which is also used for its files.

@@ -3,7 +3,7 @@
 //! Every goal needs one case in which it is met and one in which it is unmet. Otherwise a goal that
 //! always or never reports violations would pass.
 
-use super::{check, files};
+use super::files;
 use crate::args::{GlobalArgs, OutputFormat};
 use crate::failure::{CliError, Exit, format_chain};
 use crate::output;
@@ -129,7 +129,7 @@ async fn run_fixtures(
             diff,
         };
 
-        let text = check::read(path).await?;
+        let text = files::read(path).await?;
         let goal = match library::check(path, &text, &evaluator, &repairs).await {
             Ok(checked) => checked.goal,
             Err(problem) => {
