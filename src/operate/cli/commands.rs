@@ -13,6 +13,7 @@ mod exception;
 mod fileserver;
 mod generate;
 mod goal;
+mod goal_files;
 mod init;
 mod inventory;
 mod label;

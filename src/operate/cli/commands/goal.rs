@@ -3,7 +3,6 @@
 mod approve;
 mod check;
 mod evaluate;
-pub(super) mod files;
 mod fixtures;
 mod inspect;
 mod new;

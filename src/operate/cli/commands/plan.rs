@@ -1,6 +1,6 @@
 //! `trued plan`: shows what a change of goals, or an event in the fleet, would do.
 
-use super::goal::files;
+use super::goal_files;
 use crate::args::GlobalArgs;
 use crate::client::ApiClient;
 use crate::deadline::with_progress;
@@ -89,7 +89,7 @@ pub(super) async fn read_source(global: &GlobalArgs, path: &Path) -> anyhow::Res
     } else if path.extension().is_some_and(|extension| extension == "toml") {
         format!("repairs/{name}")
     } else {
-        files::validate_path(path)?;
+        goal_files::validate_path(path)?;
         format!("goals/{name}")
     };
     let text = read_text(path).await?;

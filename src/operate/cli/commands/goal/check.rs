@@ -1,9 +1,9 @@
 //! `trued goal check`: parses goals and repairs, plans each query on the real engine, and lints it.
 
-use super::files::{self, RepairFile};
 use super::fixtures;
 use crate::args::{GlobalArgs, OutputFormat};
 use crate::client::ApiClient;
+use crate::commands::goal_files::{self, RepairFile};
 use crate::failure::{CliError, Exit};
 use crate::{output, settings};
 use clap::Args;
@@ -69,9 +69,9 @@ pub async fn run(global: &GlobalArgs, args: CheckArgs) -> anyhow::Result<Exit> {
 
     let checks_all = args.files.is_empty();
     let (repairs, goals): (Vec<_>, Vec<_>) =
-        args.files.into_iter().partition(|file| files::is_repair_file(file));
+        args.files.into_iter().partition(|file| goal_files::is_repair_file(file));
     let repairs = if checks_all {
-        files::repairs(global)?
+        goal_files::repairs(global)?
     } else {
         repairs.iter().map(|file| RepairFile::read(file)).collect()
     };
@@ -106,18 +106,18 @@ async fn check_goals(
 ) -> anyhow::Result<Vec<FileOutcome>> {
     let database_url =
         database_url.map(|url| settings::database_url(global, Some(&url))).transpose()?;
-    let resolved = files::resolve_arguments(global, files)?;
+    let resolved = goal_files::resolve_arguments(global, files)?;
 
     let mut outcomes = Vec::new();
     for file in &resolved.paths {
-        let text = files::read(file).await?;
+        let text = goal_files::read(file).await?;
         let checked = if let Some(url) = &database_url {
             check_on_database(global, url, file, &text).await?
         } else {
             let request = CheckGoalRequest { path: file.display().to_string(), text };
             ApiClient::new(global)?.with_long_timeout().call_with(CheckGoal, &request).await?
         };
-        if files::is_superseded(file, &checked.engine) {
+        if goal_files::is_superseded(file, &checked.engine) {
             eprintln!("note: skipped {}: {} uses another variant", file.display(), checked.engine);
             continue;
         }
@@ -199,7 +199,7 @@ async fn check_on_database(
     let config = settings::load(global, &[])?;
     let db = database::open_existing(url).await?;
     let evaluator = goal_evaluator::build(&config, &db).await?;
-    let repair_subjects = files::repair_subjects(global)?;
+    let repair_subjects = goal_files::repair_subjects(global)?;
 
     let result = match library::check(file, text, &evaluator, &repair_subjects).await {
         // Such an error says nothing about the file, so it must not mark the file as invalid.

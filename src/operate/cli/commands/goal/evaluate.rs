@@ -1,10 +1,11 @@
 //! `trued goal evaluate`: updates the findings of goals, or in a dry run only lists violations.
 
+use super::check;
 use super::show::{format_overrides, goals_table};
-use super::{check, files};
 use crate::args::{GlobalArgs, OutputFormat};
 use crate::client::ApiClient;
 use crate::command_hint::command;
+use crate::commands::goal_files;
 use crate::deadline::Deadline;
 use crate::failure::{CliError, Exit};
 use crate::output;
@@ -41,7 +42,7 @@ pub struct EvaluateArgs {
 }
 
 pub(super) async fn run(global: &GlobalArgs, args: &EvaluateArgs) -> anyhow::Result<Exit> {
-    args.names.iter().try_for_each(|name| files::reject_path(name))?;
+    args.names.iter().try_for_each(|name| goal_files::reject_path(name))?;
     match args.names.as_slice() {
         names if !args.dry_run => evaluate(global, names, args.timeout).await,
         [name] => run_query(global, name, args.limit).await,

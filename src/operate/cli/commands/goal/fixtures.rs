@@ -3,8 +3,8 @@
 //! Every goal needs one case in which it is met and one in which it is unmet. Otherwise a goal that
 //! always or never reports violations would pass.
 
-use super::files;
 use crate::args::{GlobalArgs, OutputFormat};
+use crate::commands::goal_files;
 use crate::failure::{CliError, Exit, format_chain};
 use crate::output;
 use anyhow::Context as _;
@@ -36,8 +36,8 @@ pub async fn run(
     goals: &[PathBuf],
     postgres: Option<&str>,
 ) -> anyhow::Result<Exit> {
-    let files = files::resolve_arguments(global, goals)?;
-    files.paths.iter().try_for_each(|path| files::validate_path(path))?;
+    let files = goal_files::resolve_arguments(global, goals)?;
+    files.paths.iter().try_for_each(|path| goal_files::validate_path(path))?;
 
     let mut outcomes = Vec::new();
     let sqlite = scratch::ScratchDatabase::create(None).await?;
@@ -115,10 +115,10 @@ async fn run_fixtures(
     let mut writer = FixtureDatabase::connect(scratch.url())
         .await
         .context("connecting to a scratch database")?;
-    let repairs = files::repair_subjects(global)?;
+    let repairs = goal_files::repair_subjects(global)?;
     let engine = evaluator.engine();
 
-    for path in files.iter().filter(|path| files::applies_to_engine(path, engine.as_str())) {
+    for path in files.iter().filter(|path| goal_files::applies_to_engine(path, engine.as_str())) {
         let name = file::stem(path).map_or_else(String::new, |(name, _)| name.to_owned());
         let outcome = |case: Option<&str>, diff: Option<String>| FixtureCaseOutcome {
             goal: name.clone(),
@@ -129,7 +129,7 @@ async fn run_fixtures(
             diff,
         };
 
-        let text = files::read(path).await?;
+        let text = goal_files::read(path).await?;
         let goal = match library::check(path, &text, &evaluator, &repairs).await {
             Ok(checked) => checked.goal,
             Err(problem) => {

@@ -1,9 +1,10 @@
 //! `trued goal new`: writes a goal file and fixture from a template.
 
-use super::{check, files};
+use super::check;
 use crate::args::{GlobalArgs, OutputFormat};
 use crate::client::ApiClient;
 use crate::command_hint::command;
+use crate::commands::goal_files;
 use crate::failure::{CliError, Exit};
 use crate::output;
 use anyhow::Context as _;
@@ -41,15 +42,15 @@ struct NewFile<'a> {
 }
 
 pub async fn run(global: &GlobalArgs, name: &str, args: &NewGoalArgs) -> anyhow::Result<Exit> {
-    files::validate_new_name(name)?;
+    goal_files::validate_new_name(name)?;
     let template = GoalTemplate::new(name, args.subject).ok_or_else(|| {
         CliError::usage(
             "there is no template for goals about keys or owners; write the goal by hand",
         )
         .hint("see docs/how-to/write-a-goal.md")
     })?;
-    let files::NewGoalPaths { file, fixture } =
-        files::paths_for_new_goal(&files::editable_directory(global), name)?;
+    let goal_files::NewGoalPaths { file, fixture } =
+        goal_files::paths_for_new_goal(&goal_files::editable_directory(global), name)?;
 
     let request =
         CheckGoalRequest { path: file.display().to_string(), text: template.goal.clone() };
@@ -93,7 +94,7 @@ fn next_steps(global: &GlobalArgs, name: &str) -> String {
 
 fn write(path: &Path, text: &str) -> anyhow::Result<()> {
     let is_new = write_new(path, text).with_context(|| format!("writing {}", path.display()))?;
-    if is_new { Ok(()) } else { Err(files::already_exists_error(path).into()) }
+    if is_new { Ok(()) } else { Err(goal_files::already_exists_error(path).into()) }
 }
 
 fn render(outcome: &NewGoalOutcome<'_>) -> String {

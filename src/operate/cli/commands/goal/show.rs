@@ -1,8 +1,9 @@
 //! `trued goal list` and `show`, and the descriptions of goals that other subcommands share.
 
-use super::{files, inspect};
+use super::inspect;
 use crate::args::GlobalArgs;
 use crate::client::ApiClient;
+use crate::commands::goal_files;
 use crate::failure::Exit;
 use crate::output::{self, format_duration, format_optional_timestamp, truncate};
 use clap::Args;
@@ -108,7 +109,7 @@ fn format_finding_count(goal: &GoalSummary) -> String {
 
 pub(super) async fn run(global: &GlobalArgs, args: &ShowArgs) -> anyhow::Result<Exit> {
     let name = args.name.as_str();
-    files::reject_path(name)?;
+    goal_files::reject_path(name)?;
     if args.explain {
         return inspect::explain(global, name).await;
     }

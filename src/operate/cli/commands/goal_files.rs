@@ -392,7 +392,7 @@ mod tests {
     fn invalid_repair_reports_location_and_suggestion() {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("verify.toml");
-        let valid = include_str!("../../../../../repairs/verify.toml");
+        let valid = include_str!("../../../../repairs/verify.toml");
         std::fs::write(&file, valid).unwrap();
         assert_eq!(RepairFile::read(&file).result.unwrap().name, "verify");
         std::fs::write(&file, valid.replace("per_rack", "per_rak")).unwrap();
