@@ -3,13 +3,17 @@
 //! A module depends on a sibling if any path in it or below it leads into that sibling. Paths are
 //! followed through imports and re-exports to the module that defines the item. A module and its
 //! own children may use each other.
+//!
+//! A module may re-export a child with `pub use child::*`. Any other glob import of one of the
+//! crate's modules fails the check, because the names that it brings in are not followed.
 
 use crate::assert_none;
-use crate::files::read;
+use crate::files::{list, read};
 use crate::tokens::{is_word_character, item_len, production_tokens};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-const CRATES: [&str; 3] = ["src/operate/admin", "src/base/db", "src/storage/agent"];
+/// The keywords that are followed by the name of a new item.
+const ITEM_KEYWORDS: [&str; 7] = ["const", "enum", "fn", "static", "struct", "trait", "type"];
 
 /// The segments of a path. The name of a module starts below the crate root.
 type Path = Vec<String>;
@@ -23,6 +27,10 @@ struct Module {
     imports: BTreeMap<String, Path>,
     /// Every path as it is written, in a `use` or elsewhere.
     paths: Vec<Path>,
+    /// The names of the items that the module declares, including associated ones.
+    items: BTreeSet<String>,
+    /// The children that the module re-exports with a glob.
+    globbed_children: Vec<Path>,
 }
 
 impl Module {
@@ -100,6 +108,16 @@ impl ModuleTree {
                     self.add(child_of(&name, child), body, source);
                     rest
                 }
+                ["pub", "use", child, "::", "*", ";", rest @ ..]
+                    if self.0.contains_key(&child_of(&name, child)) =>
+                {
+                    module.globbed_children.push(child_of(&name, child));
+                    rest
+                }
+                [keyword, item, ..] if ITEM_KEYWORDS.contains(keyword) => {
+                    module.items.insert((*item).to_owned());
+                    &tokens[1..]
+                }
                 ["use", rest @ ..] if rest[0] != "<" => module.read_use(&[], rest),
                 [first, "::", next, ..] if first.starts_with(is_word_character) && *next != "<" => {
                     module.read_path(tokens)
@@ -123,9 +141,23 @@ impl ModuleTree {
             _ if self.0.contains_key(&child) => self.resolve(&child, rest),
             _ => match self.0[module].imports.get(first) {
                 Some(imported) => self.resolve(module, &[imported.as_slice(), rest].concat()),
-                None => module.to_vec(),
+                None => self.home_of(module, first),
             },
         }
+    }
+
+    /// Returns the module that declares `name`: `module`, or a child that it re-exports by glob.
+    fn home_of(&self, module: &[String], name: &str) -> Path {
+        let Module { items, globbed_children, .. } = &self.0[module];
+        if globbed_children.is_empty() || items.contains(name) {
+            return module.to_vec();
+        }
+        let mut homes = globbed_children.iter().filter(|child| self.0[*child].items.contains(name));
+        // An item from a macro may have no visible declaration, and a guess could miss a cycle.
+        let (Some(home), None) = (homes.next(), homes.next()) else {
+            panic!("a glob hides which module declares {name}; import it from that module");
+        };
+        home.clone()
     }
 
     fn dependencies(&self) -> Graph {
@@ -173,11 +205,17 @@ fn cycles(graph: &Graph) -> Vec<String> {
 
 #[test]
 fn sibling_modules_form_no_cycle() {
-    assert_none(CRATES.into_iter().flat_map(|directory| {
+    let mut found = Vec::new();
+    let mut users = 0;
+    for root in list(&["src"], "/lib.rs") {
+        let directory = root.path.trim_end_matches("/lib.rs");
         let graph = ModuleTree::load(&|file| read(&format!("{directory}/{file}"))).dependencies();
-        assert!(graph.len() > 20, "only {} modules of {directory} use a sibling", graph.len());
-        cycles(&graph).into_iter().map(move |cycle| format!("{directory}: {cycle}"))
-    }));
+        users += graph.len();
+        found.extend(cycles(&graph).iter().map(|cycle| format!("{directory}: {cycle}")));
+    }
+    // A small crate may have no such module, so only the total shows that the sources were read.
+    assert!(users > 500, "only {users} modules use a sibling");
+    assert_none(found);
 }
 
 /// Returns the cycles of a crate in which `a` uses `b`, `b` uses `c`, and `c` has this text.
@@ -225,4 +263,35 @@ fn comments_strings_tests_and_parents_form_no_cycle() {
     ] {
         assert_none(cycles_with(text));
     }
+}
+
+/// Returns the cycles of a crate that re-exports `a` and `b` by glob, in which `a` uses `b` through
+/// the root, and `b` has this text too.
+fn cycles_behind_globs(text: &str) -> Vec<String> {
+    let files = BTreeMap::from([
+        ("lib.rs", "mod a; mod b; pub use a::*; pub use b::*; struct Root;".to_owned()),
+        ("a.rs", "use crate::B; pub struct A; pub const fn f() {} declare!(Hidden);".to_owned()),
+        ("b.rs", format!("pub enum B {{}} {text}")),
+    ]);
+    cycles(&ModuleTree::load(&|file| files[file].clone()).dependencies())
+}
+
+#[test]
+fn a_cycle_is_found_behind_glob_re_exports() {
+    for text in ["use crate::A;", "fn g() { super::f() }"] {
+        assert_eq!(cycles_behind_globs(text), ["a uses b, b uses a"], "{text}");
+    }
+    assert_none(cycles_behind_globs("use crate::Root;"));
+}
+
+#[test]
+#[should_panic(expected = "a glob hides which module declares Hidden")]
+fn a_name_without_a_declaration_behind_a_glob_is_refused() {
+    cycles_behind_globs("use crate::Hidden;");
+}
+
+#[test]
+#[should_panic(expected = "a glob import of crate::a could hide a cycle")]
+fn a_glob_import_of_a_sibling_is_refused() {
+    cycles_with("pub use crate::a::*;");
 }
