@@ -3,7 +3,7 @@
 
 use std::convert::identity;
 use std::panic::AssertUnwindSafe;
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures::FutureExt as _;
@@ -13,6 +13,7 @@ use tokio_util::sync::CancellationToken;
 use trued_db::reconcile::attempts;
 use trued_model::attempt::Attempt;
 use trued_model::wire::OperationProgress;
+use trued_revisions::Definitions;
 use trued_rpc::{CallControl, stalled};
 
 use super::Worker;
@@ -21,6 +22,7 @@ use super::lease::LeaseRenewer;
 use super::steps::{self, StepContext};
 use crate::outcome::StepOutcome;
 use crate::preflight::Preflight;
+use crate::strict_rules::StrictRules;
 
 /// Lower limit of the stall timeout, regardless of the plan's deadline.
 const MIN_STALL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -122,53 +124,10 @@ impl Worker {
         control: &CallControl,
         barrier: &WriteBarrier,
     ) -> StepOutcome {
-        let definitions = match preflight.definitions().await {
-            Ok(definitions) => definitions,
-            Err(error) => {
-                let reason = format!("cannot check for a new revision: {error}");
-                return StepOutcome::Unavailable(reason);
-            }
+        let (definitions, rules) = match self.check_still_wanted(attempt, preflight).await {
+            Ok(checked) => checked,
+            Err(outcome) => return outcome,
         };
-        if let Some(reason) = self.recheck.why_obsolete(&definitions, attempt) {
-            return StepOutcome::Stale(reason);
-        }
-        if let Some(goal) = definitions.goals.get(&attempt.goal)
-            && goal.window.is_some()
-        {
-            // The attempt may have been queued just before the window closed.
-            match self.database.now().await.map(|now| goal.window_deferral(now)) {
-                Ok(None) => {}
-                Ok(Some(deferral)) => return StepOutcome::Stale(deferral.to_string()),
-                Err(error) => return error.into(),
-            }
-        }
-        let rules = match Box::pin(preflight.strict_rules(&definitions, &attempt.plan)).await {
-            Ok(rules) => rules,
-            Err(error) => {
-                let reason = format!("cannot check the placement rules: {error}");
-                return StepOutcome::Unavailable(reason);
-            }
-        };
-        match self.recheck.is_still_violated(&attempt.goal, &attempt.subject).await {
-            Some(true) => {}
-            // An additive repair is harmless even if it is no longer needed. A program may not be.
-            None if !attempt.plan.may_destroy() => {}
-            Some(false) => {
-                return StepOutcome::Stale("the goal no longer reports the subject".into());
-            }
-            None => {
-                return StepOutcome::Unavailable(
-                    "cannot recheck the finding against its goal".into(),
-                );
-            }
-        }
-        // Last, so that a pause also stops an attempt whose other checks were slow.
-        match Box::pin(preflight.pause(attempt)).await {
-            Ok(None) => {}
-            Ok(Some(pause)) => return StepOutcome::Stale(pause.to_string()),
-            Err(error) => return error.into(),
-        }
-
         let cadence = preflight.cadence(&attempt.plan);
         let step = StepContext {
             worker: self,
@@ -190,6 +149,45 @@ impl Worker {
             Ok(false) => outcome,
             Err(early_outcome) => early_outcome,
         }
+    }
+
+    /// Checks what may have changed while the attempt was queued. Returns what the step must obey.
+    async fn check_still_wanted(
+        &self,
+        attempt: &Attempt,
+        preflight: &Preflight,
+    ) -> Result<(Arc<Definitions>, StrictRules), StepOutcome> {
+        let definitions = preflight.definitions().await.map_err(|error| {
+            StepOutcome::Unavailable(format!("cannot check for a new revision: {error}"))
+        })?;
+        if let Some(reason) = self.recheck.why_obsolete(&definitions, attempt) {
+            return Err(StepOutcome::Stale(reason));
+        }
+        if let Some(goal) = definitions.goals.get(&attempt.goal)
+            && goal.window.is_some()
+            && let Some(closed) = goal.window_deferral(self.database.now().await?)
+        {
+            return Err(StepOutcome::Stale(closed.to_string()));
+        }
+        let rules = preflight.strict_rules(&definitions, &attempt.plan).await.map_err(|error| {
+            StepOutcome::Unavailable(format!("cannot check the placement rules: {error}"))
+        })?;
+        match self.recheck.is_still_violated(&attempt.goal, &attempt.subject).await {
+            Some(false) => {
+                return Err(StepOutcome::Stale("the goal no longer reports the subject".into()));
+            }
+            None if attempt.plan.may_destroy() => {
+                let reason = "cannot recheck the finding against its goal";
+                return Err(StepOutcome::Unavailable(reason.into()));
+            }
+            // Any other repair is harmless even if it is no longer needed.
+            Some(true) | None => {}
+        }
+        // Last, so that a pause also stops an attempt whose other checks were slow.
+        if let Some(pause) = preflight.pause(attempt).await? {
+            return Err(StepOutcome::Stale(pause.to_string()));
+        }
+        Ok((definitions, rules))
     }
 }
 
