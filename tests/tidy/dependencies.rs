@@ -57,8 +57,18 @@ fn dependencies_point_down() {
 
 #[test]
 fn the_code_map_lists_every_crate() {
-    let page = read("docs/explanation/architecture.md");
+    let page = read("src/README.md");
     assert_none(crates().into_keys().filter(|name| !page.contains(&format!("| `{name}` |"))));
+}
+
+#[test]
+fn the_code_map_names_files_that_exist() {
+    let page = read("src/README.md");
+    let code = page.split('`').skip(1).step_by(2);
+    let paths = code.filter(|text| text.contains('/') && text.contains('.'));
+    let exists =
+        |path: &&str| ["src", "."].iter().any(|base| root().join(base).join(path).exists());
+    assert_none(paths.filter(|path| !exists(path)).map(str::to_owned));
 }
 
 /// Returns each package with its features, following the given kinds of dependency.

@@ -26,6 +26,7 @@ const PAGES: &[&str] = &[
     "CHANGELOG.md",
     "CONTRIBUTING.md",
     "packaging/README.md",
+    "src/README.md",
     "tests/README.md",
 ];
 
