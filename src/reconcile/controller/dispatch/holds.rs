@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use trued_db::policy::exceptions;
 use trued_db::reconcile::findings;
 use trued_db::{Database, Result};
-use trued_model::exception::ExceptionKind;
+use trued_model::exception::{Exception, ExceptionKind};
 use trued_model::finding::Deferral;
 use trued_revisions::Definitions;
 
@@ -38,7 +38,9 @@ impl Default for GoalHolds {
 impl GoalHolds {
     /// Releases the findings of goals that may repair again, and holds those of goals that may not.
     pub(crate) async fn refresh(&mut self, db: &Database, definitions: &Definitions) -> Result<()> {
-        let current = read_holds(db, definitions).await?;
+        let pauses = exceptions::of_kind(db, ExceptionKind::Pause).await?;
+        remove_forbidden_expiries(db, definitions, &pauses).await?;
+        let current = read_holds(db, definitions, &pauses).await?;
         self.releasing |= self.current.keys().any(|goal| !current.contains_key(goal));
         let changed =
             current.iter().filter(|(goal, reason)| self.current.get(*goal) != Some(*reason));
@@ -89,6 +91,7 @@ impl GoalHolds {
 async fn read_holds(
     db: &Database,
     definitions: &Definitions,
+    pauses: &[Exception],
 ) -> Result<BTreeMap<String, Deferral>> {
     let mut holds = BTreeMap::new();
     if definitions.goals.values().any(|goal| goal.window.is_some()) {
@@ -100,13 +103,21 @@ async fn read_holds(
             }
         }
     }
-    for pause in exceptions::of_kind(db, ExceptionKind::Pause).await? {
-        let goal = pause.effect.target();
-        if pause.until.is_some() && definitions.pause_never_expires(&goal) {
-            // The pause raced with the revision that made its goal delete.
+    holds.extend(pauses.iter().map(|pause| (pause.effect.target(), pause.deferral())));
+    Ok(holds)
+}
+
+/// The pause of a goal that deletes never expires. One that has an expiry raced with the revision
+/// that made its goal delete.
+async fn remove_forbidden_expiries(
+    db: &Database,
+    definitions: &Definitions,
+    pauses: &[Exception],
+) -> Result<()> {
+    for pause in pauses {
+        if pause.until.is_some() && definitions.pause_never_expires(&pause.effect.target()) {
             exceptions::put(db, &pause.effect, &pause.author, &pause.reason, None).await?;
         }
-        holds.insert(goal, pause.deferral());
     }
-    Ok(holds)
+    Ok(())
 }
