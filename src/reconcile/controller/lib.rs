@@ -1,10 +1,9 @@
-//! The controller: the evaluation, dispatch and heartbeat loops.
+//! The controller: observes the fleet, evaluates goals, dispatches repairs and tidies up.
 //!
-//! Each loop runs at its own rate and reads its input from the database. Loops pass no data to each
-//! other; a trigger only requests another run. Several controllers may run at once, and leases in
-//! the database guard exclusive work. Decisions are made by pure functions (scheduling, circuit
-//! breakers, failure detection, health assessment and goal schedules). A restart loses only the
-//! heartbeat results collected since startup.
+//! Each loop runs at its own rate and reads its input from the database. In memory, the loops share
+//! only what this controller has seen for itself, such as heartbeats and events, so a restart loses
+//! nothing else. Several controllers may run at once, and leases in the database guard exclusive
+//! work. Decisions are made by pure functions.
 
 use std::sync::Arc;
 use std::time::Duration;

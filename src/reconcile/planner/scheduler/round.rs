@@ -86,6 +86,7 @@ impl Decision {
 /// starve others: each repair has its own queue head, and dispatch reads beyond the first batch of
 /// a shared priority class. Other deferrals leave the head of the queue, so that blocked findings
 /// do not hide runnable ones.
+#[expect(clippy::match_same_arms, reason = "the last arm only completes the match")]
 const fn recheck_delay(deferral: &Deferral) -> Option<Duration> {
     match deferral {
         Deferral::RepairAtLimit { .. }
@@ -108,12 +109,12 @@ const fn recheck_delay(deferral: &Deferral) -> Option<Duration> {
         | Deferral::RuleUnavailable { .. }
         | Deferral::NoWebhook
         | Deferral::CoolingDown { .. } => Some(Duration::from_secs(15)),
-        Deferral::NotEnoughSpace { .. }
-        | Deferral::Paused { .. }
+        Deferral::NotEnoughSpace { .. } | Deferral::Stuck { .. } => Some(Duration::from_mins(1)),
+        // The scheduler never gives these. Such a finding waits for what its reason names.
+        Deferral::Paused { .. }
         | Deferral::OutsideWindow { .. }
         | Deferral::BreakerTripped { .. }
         | Deferral::OverBudget { .. }
-        | Deferral::Stuck { .. }
         | Deferral::Undone { .. }
         | Deferral::Notified => Some(Duration::from_mins(1)),
     }
