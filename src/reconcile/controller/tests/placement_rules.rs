@@ -111,9 +111,8 @@ on_each_engine! {
         // Overflows as soon as a step adds a replica on the fourth fileserver.
         write_rule(
             &fixture,
-            r"fileserver_id = 3
-              AND (SELECT abs(-9223372036854775807 - max(fileserver_id) / 4)
-                     FROM placements) > 0",
+            r"fileserver_id + 0 * (SELECT abs(-9223372036854775807 - max(fileserver_id) / 4)
+                                     FROM placements) = 3",
         );
         fixture.write_goal("copies-suffice", MISSING_REPLICAS_GOAL);
         let stop = fixture.run(fast_settings()).await;
