@@ -576,7 +576,7 @@ on_each_engine! {
 
     async fn population_may_drop_to_zero_with_the_last_repository(scratch) {
         let mut fixture = setup(scratch, 1).await;
-        let goal = ALWAYS_MET_GOAL.replace("'x' AS key", "1 AS repository_id");
+        let goal = ALWAYS_MET_GOAL.replace("'x' AS key", "1 AS repository_id, 1 AS fileserver_id");
         fixture.write_goal("nothing-is-wrong", &goal);
         fixture.repository("a/b", 1, 1).await;
         let stop = fixture.run(fast_settings()).await;
@@ -588,7 +588,7 @@ on_each_engine! {
                 })
                 .await;
             fixture.execute("UPDATE repositories SET removed_at = 1").await;
-            fixture.execute("UPDATE counters SET value = 0 WHERE name = 'repositories'").await;
+            fixture.execute("DELETE FROM replicas").await;
         }
         stop.cancel();
     }
