@@ -12,16 +12,16 @@ use tokio::time::Instant;
 use trued_model::id::RepositoryId;
 use trued_model::request_counts::{RequestCounts, RequestKind, RequestOutcome};
 
-/// The period over which the share of failures is measured, and its resolution.
+/// The period in which failures count, and the resolution of its totals.
 const WINDOW: Duration = Duration::from_mins(10);
 const SLOT: Duration = Duration::from_secs(10);
 /// A crash of one fileserver may break this many transfers, less one, without a warning.
-const MIN_FAILURES: u32 = 5;
+const MIN_FAILURES: usize = 5;
 /// More than one failure in this many requests of a kind is too many.
 const TOLERATED_ONE_IN: u64 = 50;
-/// [`MIN_FAILURES`] among this many consecutive requests are an outage, however many were served
-/// before. A clone that fails begins with up to three requests that succeed.
-const RUN: u32 = 4 * MIN_FAILURES;
+/// A failure stops counting once this many requests of its kind have been served after it. Earlier
+/// requests excuse nothing, or a busy period would hide the outage that follows it.
+const EXCUSED_AFTER: u64 = (MIN_FAILURES as u64 - 1) * (TOLERATED_ONE_IN - 1);
 /// One repository is failing once its failures span this long, which a failover does not, with no
 /// gap as long as the second value.
 const FAILING_AFTER: Duration = Duration::from_secs(15);
@@ -76,6 +76,10 @@ struct Series {
     counts: RequestCounts,
     /// Oldest first.
     slots: VecDeque<Slot>,
+    /// Requests served since the router started.
+    served: u64,
+    /// The time of each of the last [`MIN_FAILURES`] failures, and `served` at that time.
+    failures: VecDeque<(Instant, u64)>,
 }
 
 impl Series {
@@ -87,6 +91,19 @@ impl Series {
         if let Some(slot) = self.slots.back_mut() {
             *if has_failed { &mut slot.failed } else { &mut slot.served } += 1;
         }
+        if has_failed {
+            self.failures.truncate(MIN_FAILURES - 1);
+            self.failures.push_front((now, self.served));
+        } else {
+            self.served += 1;
+        }
+    }
+
+    fn unexcused_failures(&self, now: Instant) -> usize {
+        let counts = |(at, served): &&(Instant, u64)| {
+            now - *at <= WINDOW && self.served - served < EXCUSED_AFTER
+        };
+        self.failures.iter().filter(counts).count()
     }
 }
 
@@ -94,10 +111,7 @@ impl Series {
 struct State {
     reads: Series,
     pushes: Series,
-    /// A bit for each of the last [`RUN`] requests, set if it failed. The lowest is the newest.
-    latest: u32,
-    /// When the last [`MIN_FAILURES`] failures happened.
-    failure_times: VecDeque<Instant>,
+    has_last_failed: bool,
     /// The first and the last failure of each repository.
     repositories: BTreeMap<RepositoryId, (Instant, Instant)>,
     report: Option<FailureReport>,
@@ -113,33 +127,22 @@ impl State {
 
     fn add(&mut self, kind: RequestKind, has_failed: bool) {
         self.series(kind).add(has_failed, Instant::now());
-        self.latest = (self.latest << 1 | u32::from(has_failed)) & ((1 << RUN) - 1);
+        self.has_last_failed = has_failed;
     }
 
     /// Renews the report if the failure that was just added is one too many.
     fn judge(&mut self, kind: RequestKind, circumstances: Circumstances<'_>) {
         let Circumstances { repository, cause } = circumstances;
         let at = Instant::now();
-        let slots = &self.series(kind).slots;
-        let failed: u64 = slots.iter().map(|slot| slot.failed).sum();
-        let served: u64 = slots.iter().map(|slot| slot.served).sum();
-        let is_frequent =
-            failed >= u64::from(MIN_FAILURES) && failed * TOLERATED_ONE_IN > failed + served;
-        let is_run = self.extends_run(at);
+        let unexcused = self.reads.unexcused_failures(at) + self.pushes.unexcused_failures(at);
         let is_lasting = repository.is_some_and(|id| self.keeps_failing(id, at));
-        if is_frequent || is_run || is_lasting {
+        if unexcused >= MIN_FAILURES || is_lasting {
+            let slots = &self.series(kind).slots;
+            let failed = slots.iter().map(|slot| slot.failed).sum();
+            let served = slots.iter().map(|slot| slot.served).sum();
             let cause = cause.to_owned();
             self.report = Some(FailureReport { kind, failed, served, repository, cause, at });
         }
-    }
-
-    fn extends_run(&mut self, now: Instant) -> bool {
-        if self.failure_times.len() == MIN_FAILURES as usize {
-            self.failure_times.pop_front();
-        }
-        self.failure_times.push_back(now);
-        self.latest.count_ones() >= MIN_FAILURES
-            && self.failure_times.iter().all(|at| now - *at <= WINDOW)
     }
 
     /// Notices a repository whose failures the traffic of all others would hide.
@@ -202,7 +205,7 @@ impl RequestTally {
     pub fn failure_report(&self) -> Option<FailureReport> {
         let mut state = self.0.lock();
         state.repositories.retain(|_, (_, last)| last.elapsed() < RECOVERED_AFTER);
-        let lifetime = if state.latest & 1 == 1 { REPORTED_WHILE_IDLE } else { REPORTED_FOR };
+        let lifetime = if state.has_last_failed { REPORTED_WHILE_IDLE } else { REPORTED_FOR };
         state.report.take_if(|report| report.at.elapsed() >= lifetime);
         state.report.clone()
     }
@@ -263,6 +266,25 @@ mod tests {
                 fail(&tally, kind, id);
             }
             assert_eq!(tally.failure_report().is_some(), is_reported, "{kind} {between}");
+        }
+    }
+
+    /// A router that still reaches one fileserver serves some clones, of four requests each.
+    #[tokio::test(start_paused = true)]
+    async fn partial_outage_is_reported_however_much_was_served_before() {
+        for seed in 0..200 {
+            let mut rng = TestRng::new(seed);
+            let tally = RequestTally::default();
+            serve(&tally, 1_000 + rng.index(5_000));
+            let random = [0; 5].map(|_| rng.index(12));
+            let served_clones = if seed == 0 { [0, 3, 6, 0, 3] } else { random };
+            for (id, clones) in (1..).zip(served_clones) {
+                assert_eq!(tally.failure_report(), None, "seed {seed}");
+                advance(Duration::from_secs(10)).await;
+                serve(&tally, 4 * clones);
+                fail(&tally, Read, id);
+            }
+            assert!(tally.failure_report().is_some(), "seed {seed}");
         }
     }
 
