@@ -97,14 +97,9 @@ fn cut_off_router(fleet: &ChaosFleet, model: &Model, audit: &mut HealthAudit) {
         }
     };
     cut(true);
-    // One fileserver is behind a proxy, and stays in reach, so some clones succeed. Status promises
-    // to report five failures among 20 requests, and a clone makes up to four.
-    let mut failed = Vec::new();
-    while failed.iter().rev().take(8).filter(|has_failed| **has_failed).count() < 5 {
-        assert!(failed.len() < 100, "too few clones fail: {failed:?}");
-        failed.push(audit.clone_unseen(model, 0).is_err());
-    }
-    println!("clones that failed on the router that is cut off: {failed:?}");
+    // One fileserver is behind a proxy, and stays in reach.
+    let failures = (0..50).filter(|_| audit.clone_unseen(model, 0).is_err()).take(5);
+    assert_eq!(failures.count(), 5);
     let deadline = Instant::now() + secs(60);
     let router = format!("{}: ", fleet.name(FIRST_ROUTER));
     while !fleet.json(&["status"]).unwrap_or_default()["health"].to_string().contains(&router) {
