@@ -21,6 +21,15 @@ pub struct RawEntry<'a> {
     pub id: &'a oid,
 }
 
+/// Returns the ID of the tree without entries, which git knows in every repository.
+pub fn empty_tree(format: ObjectFormat) -> String {
+    let hash = match format {
+        ObjectFormat::Sha1 => gix_hash::Kind::Sha1,
+        ObjectFormat::Sha256 => gix_hash::Kind::Sha256,
+    };
+    gix_hash::ObjectId::empty_tree(hash).to_string()
+}
+
 /// Returns the first entry and the rest of `tree`, or `None` if the entry is incomplete or
 /// malformed.
 pub fn split_entry(tree: &[u8], format: ObjectFormat) -> Option<(RawEntry<'_>, &[u8])> {

@@ -17,6 +17,7 @@ use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::path::Path;
 use std::time::Duration;
+use trued_git::tree::empty_tree;
 use trued_git::{GitError, GitOutput};
 use trued_model::fleet::ObjectFormat;
 use trued_model::id::RepositoryId;
@@ -265,7 +266,10 @@ fn is_benign(line: &str) -> bool {
         "Checking ",
     ];
     let is_dangling_ref = line.contains("pointer 0000000000000000000000000000000000000000");
+    // Git serves the empty tree without storing it, so it also accepts a push that omits it.
+    let is_empty_tree = |id| ObjectFormat::ALL.iter().any(|format| id == empty_tree(*format));
     PREFIXES.iter().any(|prefix| line.starts_with(prefix))
+        || line.strip_prefix("missing tree ").is_some_and(is_empty_tree)
         || is_dangling_ref
         || line.ends_with(": not a commit")
 }
@@ -348,6 +352,8 @@ mod tests {
             classify_output(2, "", "missing blob 12ab"),
             Some("missing blob 12ab".to_owned())
         );
+        let unsent = format!("missing tree {}", empty_tree(ObjectFormat::Sha1));
+        assert_eq!(classify_output(2, "", &unsent), None);
         assert!(
             classify_output(128, "", "").unwrap().contains("128"),
             "a failure without output must be reported"
