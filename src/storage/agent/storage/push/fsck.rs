@@ -41,15 +41,19 @@ pub(super) fn strict_option(severities: &str) -> String {
     format!("--strict={}", all.join(","))
 }
 
-/// Appends the setting that controls the check, if `index-pack` reported `error: object OID: FAULT:
-/// …`.
-pub(super) fn with_setting_hint(mut error: RpcError) -> RpcError {
+/// Appends what to do about an error of `index-pack --strict` that a default git does not report.
+/// A setting controls those of the form `error: object OID: FAULT: …`.
+pub(super) fn with_hint(mut error: RpcError) -> RpcError {
     let fault = error.message.lines().find_map(|line| {
         let (_oid, rest) = line.strip_prefix("error: object ")?.split_once(": ")?;
         Some(rest.split_once(": ")?.0)
     });
 
     let hint = match fault {
+        None if error.message.contains("appears twice in the pack") => {
+            "your client packed an object twice, and trued stores packs as they are; push with git"
+                .to_owned()
+        }
         None => return error,
         Some(fault @ ("nulInHeader" | "unterminatedHeader")) => {
             format!(

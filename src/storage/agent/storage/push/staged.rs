@@ -1,7 +1,7 @@
 //! A push's objects in their staging directory, and how git receives them.
 
 use super::commands::{is_branch, new_object};
-use super::fsck::{strict_option, with_setting_hint};
+use super::fsck::{strict_option, with_hint};
 use super::object_sizes::ObjectSizeCheck;
 use super::{limit_exceeded, rejected};
 use crate::pins::PackPin;
@@ -184,7 +184,7 @@ impl StagedObjects {
         } else if self.fails_without_pack(store, work).await {
             Err(exit_error(RpcErrorCode::Failed, &output))
         } else {
-            Err(with_setting_hint(exit_error(RpcErrorCode::Rejected, &output)))
+            Err(with_hint(exit_error(RpcErrorCode::Rejected, &output)))
         }
     }
 

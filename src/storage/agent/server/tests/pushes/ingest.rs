@@ -81,7 +81,11 @@ async fn rejects_corrupt_truncated_or_oversized_pack() {
     let middle = flipped.len() / 2;
     flipped[middle] ^= 0x20;
     let cut = good[..good.len() - 30].to_vec();
-    let bad: [(Vec<u8>, &str); 4] = [
+    let mut twice = [&good[..good.len() - 20], &good[12..good.len() - 20]].concat();
+    twice[11] *= 2;
+    twice.extend(<sha1::Sha1 as sha1::Digest>::digest(&twice));
+    let bad: [(Vec<u8>, &str); 5] = [
+        (twice, "your client packed an object twice"),
         (flipped, ""),
         (cut, "early EOF"),
         (b"PACKxyz".to_vec(), "eof before pack header"),
