@@ -16,6 +16,7 @@ mod hang;
 pub mod io_error;
 pub mod lfs;
 mod memory;
+pub mod new_file;
 pub mod pack;
 pub mod pktline;
 pub mod refs;
@@ -278,15 +279,16 @@ impl Git {
 }
 
 impl GitCommand {
-    /// Sets an environment variable. Only `GIT_PROTOCOL` (validated), `GIT_QUARANTINE_PATH`,
-    /// `GIT_OBJECT_DIRECTORY` and `GIT_ALTERNATE_OBJECT_DIRECTORIES` are allowed. Any other makes
-    /// spawning fail.
+    /// Sets an environment variable. Only `GIT_PROTOCOL` (validated), `LC_ALL=C.UTF-8` and the
+    /// locations of objects and of the index are allowed. Any other makes spawning fail.
     pub fn env(mut self, name: &'static str, value: OsString) -> Self {
         let allowed = match name {
             "GIT_PROTOCOL" => is_protocol(&value),
-            "GIT_QUARANTINE_PATH" | "GIT_OBJECT_DIRECTORY" | "GIT_ALTERNATE_OBJECT_DIRECTORIES" => {
-                true
-            }
+            "LC_ALL" => value == "C.UTF-8",
+            "GIT_QUARANTINE_PATH"
+            | "GIT_OBJECT_DIRECTORY"
+            | "GIT_ALTERNATE_OBJECT_DIRECTORIES"
+            | "GIT_INDEX_FILE" => true,
             _ => false,
         };
         if allowed {

@@ -69,7 +69,7 @@ impl GitOutput {
 
     /// Whether the process was killed externally, for example by the OOM killer. This says nothing
     /// about the repository.
-    fn was_killed(&self) -> bool {
+    pub fn was_killed(&self) -> bool {
         let signals = [Signal::KILL, Signal::TERM, Signal::INT, Signal::HUP];
         signals.iter().any(|signal| self.signal == Some(signal.as_raw()))
     }
@@ -114,6 +114,11 @@ impl GitOutput {
     /// SIGBUS instead of an error.
     pub fn hit_read_error(&self) -> bool {
         self.signal == Some(Signal::BUS.as_raw())
+    }
+
+    /// Whether git crashed, as it does when its input exhausts the stack.
+    pub fn crashed(&self) -> bool {
+        [Signal::SEGV, Signal::ABORT].iter().any(|signal| self.signal == Some(signal.as_raw()))
     }
 
     /// Returns stderr, or a description of the exit status if stderr is empty.
