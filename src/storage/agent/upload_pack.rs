@@ -363,7 +363,7 @@ impl ReadServer {
             && let ReadInput::Git(body) = read.input
         {
             let account = MemoryBudget::process().account(&read.options.client);
-            let prefix = body.into_prefix(account.empty()).await;
+            let prefix = body.into_prefix(body::MAX_BUFFERED, account.empty()).await;
             let prefix = prefix.map_err(|error| memory_error(&error))?;
             let checked = match archive::checked_request(&prefix) {
                 Ok(checked) => Body::from(checked),

@@ -239,6 +239,8 @@ const fn has_data(answer: &Answer) -> bool {
         Answer::File { has_data: true, .. }
             | Answer::Blob { .. }
             | Answer::Archive { .. }
+            | Answer::Diff { .. }
+            | Answer::Applied { .. }
             | Answer::Directories { .. }
             | Answer::Merge(MergeResult::Merged(_))
     )
@@ -262,7 +264,7 @@ mod tests {
     async fn output_is_split_at_the_first_newline_for_any_block_size() {
         for size in 1..=OUTPUT.len() {
             let reply = decode(blocks(OUTPUT, size), Account::default().empty()).await.unwrap();
-            assert_eq!(reply.answer, Answer::Archive { commit: "c".to_owned() });
+            assert_eq!(reply.answer, Answer::Archive { commit: "c".to_owned(), may_vary: false });
             let data: Vec<Bytes> = reply.data.try_collect().await.unwrap();
             assert!(data.iter().all(|block| !block.is_empty()));
             assert_eq!(data.concat(), b"one\ntwo");

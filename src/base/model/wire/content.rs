@@ -12,16 +12,40 @@ use super::push::RefName;
 use crate::object_format::ObjectFormat;
 use crate::{ByteSize, Timestamp};
 
-/// Maximum size of a query, in bytes.
-pub const MAX_QUERY_BYTES: usize = 1 << 20;
+/// Maximum size in bytes of a diff, and of a patch or a pack in a query. It is one limit, so that
+/// no diff that is served is too large to send back.
+pub const MAX_PAYLOAD_BYTES: usize = 8 << 20;
+/// Maximum size of a query, in bytes: a payload in base64, and its paths.
+pub const MAX_QUERY_BYTES: usize = MAX_PAYLOAD_BYTES / 3 * 4 + (2 << 20);
+/// Maximum number of paths that one commit or patch names.
+pub const MAX_EDITS: usize = 1_000;
 /// Maximum size of an answer's line, in bytes.
 pub const MAX_ANSWER_BYTES: usize = 8 << 20;
+/// How an agent starts its error for a query that only a later version knows.
+pub const INVALID_QUERY: &str = "invalid content query";
 /// Maximum [`Page::limit`].
 pub const MAX_PAGE_SIZE: usize = 1_000;
 
 /// Bytes that Git does not require to be UTF-8, such as a path. Serialized in base64.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct GitBytes(pub Vec<u8>);
+
+impl GitBytes {
+    /// Resolves `.`, `..` and repeated slashes in a path. Returns `None` if it leaves the root.
+    pub fn normalize(&self) -> Option<TreePath> {
+        let mut components = Vec::new();
+        for component in self.0.split(|byte| *byte == b'/') {
+            match component {
+                b"" | b"." => {}
+                b".." => {
+                    components.pop()?;
+                }
+                _ => components.push(component),
+            }
+        }
+        Some(Self(components.join(&b'/')))
+    }
+}
 
 impl std::fmt::Display for GitBytes {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -71,6 +95,7 @@ pub struct Paged<T> {
 
 /// What a router asks a replica.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(clippy::large_enum_variant, reason = "a request has one, and nearly always this variant")]
 pub enum ContentQuery {
     /// Gives [`Answer::Head`].
     Head,
@@ -95,7 +120,7 @@ pub enum ObjectQuery<Name> {
     /// Gives [`Answer::Directory`] with `page` of its entries, or [`Answer::File`], whose data
     /// is sent unless it exceeds `max_size`. A symbolic link is not followed.
     Path { commit: Name, path: TreePath, max_size: ByteSize, page: Page },
-    /// Gives [`Answer::File`] for the README in `directory`.
+    /// Gives [`Answer::File`] for the README in `directory`, or for the file that it links to.
     Readme { commit: Name, directory: TreePath, max_size: ByteSize },
     /// Gives [`Answer::Blob`].
     Blob { blob: Name },
@@ -111,6 +136,10 @@ pub enum ObjectQuery<Name> {
     CommitCount { commit: Name, filter: HistoryFilter },
     /// Gives [`Answer::Comparison`] for `base...head`, with `page` of its commits.
     Compare { base: Name, head: Name, page: Page },
+    /// Gives [`Answer::Diff`] for `base...head`, or else for the changes since the first parent.
+    Diff { base: Option<Name>, head: Name },
+    /// Gives [`Answer::Matches`].
+    Grep { commit: Name, search: Search },
     /// Gives [`Answer::Archive`]. Its paths start with `stem`, `-`, the first seven digits of the
     /// commit's ID and `/`.
     Archive { commit: Name, format: ArchiveFormat, stem: String },
@@ -122,6 +151,23 @@ pub enum ObjectQuery<Name> {
     CheckEdits { parent: Option<Name>, attribute_files: Vec<TreeEntry>, edits: Vec<EditedFile> },
     /// Gives [`Answer::Merge`]. It changes nothing in the replica.
     Merge { base: Name, head: Name, method: MergeMethod, commit: NewCommit },
+    /// Like [`Self::Merge`], which cannot take the field: an agent of 0.1 would ignore it.
+    Resolve {
+        base: Name,
+        head: Name,
+        method: MergeMethod,
+        resolution: Resolution,
+        commit: NewCommit,
+    },
+    /// Gives [`Answer::Preview`], or is refused as the merge would be.
+    Preview { base: Name, head: Name, method: MergeMethod, resolution: Resolution },
+    /// Gives [`Answer::Entries`] for paths in trees, commits or tags.
+    Entries { paths: Vec<(Name, TreePath)> },
+    /// Gives [`Answer::Clean`], or is refused because `tree` is too large, has a new path that is
+    /// invalid, or has a file that `.gitattributes` would convert.
+    CheckTree { parent: Option<Name>, tree: String, objects: NewObjects },
+    /// Gives [`Answer::Applied`], or is refused with the reason of `git apply`.
+    Apply { parent: Option<Name>, patch: GitBytes, commit: NewCommit },
 }
 
 impl<Name> ObjectQuery<Name> {
@@ -167,6 +213,29 @@ impl<Name> ObjectQuery<Name> {
             Self::Merge { base, head, method, commit } => {
                 ObjectQuery::Merge { base: resolve(base)?, head: resolve(head)?, method, commit }
             }
+            Self::Resolve { base, head, method, resolution, commit } => {
+                let base = resolve(base)?;
+                ObjectQuery::Resolve { base, head: resolve(head)?, method, resolution, commit }
+            }
+            Self::Preview { base, head, method, resolution } => {
+                let base = resolve(base)?;
+                ObjectQuery::Preview { base, head: resolve(head)?, method, resolution }
+            }
+            Self::Diff { base, head } => {
+                let head = resolve(head)?;
+                ObjectQuery::Diff { base: base.map(resolve).transpose()?, head }
+            }
+            Self::Grep { commit, search } => ObjectQuery::Grep { commit: resolve(commit)?, search },
+            Self::Entries { paths } => {
+                let resolved = paths.into_iter().map(|(tree, path)| Ok((resolve(tree)?, path)));
+                ObjectQuery::Entries { paths: resolved.collect::<Result<_, _>>()? }
+            }
+            Self::CheckTree { parent, tree, objects } => {
+                ObjectQuery::CheckTree { parent: parent.map(resolve).transpose()?, tree, objects }
+            }
+            Self::Apply { parent, patch, commit } => {
+                ObjectQuery::Apply { parent: parent.map(resolve).transpose()?, patch, commit }
+            }
         })
     }
 }
@@ -181,6 +250,46 @@ pub struct HistoryFilter {
     /// Part of the author's name or address, never a pattern.
     pub author: Option<String>,
     pub committer: Option<String>,
+}
+
+/// What to look for in the text files of a commit. The caller has validated it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Search {
+    /// A POSIX extended regular expression, unless `is_fixed`.
+    pub pattern: GitBytes,
+    pub is_fixed: bool,
+    pub ignores_case: bool,
+    /// Files, directories or globs, from the root. Empty selects every file.
+    pub included: Vec<GitBytes>,
+    pub excluded: Vec<GitBytes>,
+    /// Lines before and after each match.
+    pub context: usize,
+    /// Matching lines, over all files.
+    pub max_matches: usize,
+}
+
+/// Objects that the replica does not have yet.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NewObjects {
+    pub pack: GitBytes,
+    /// The blobs in it.
+    pub blobs: Vec<String>,
+}
+
+/// What the conflicting paths of a merge become.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Resolution {
+    pub files: Vec<ResolvedFile>,
+    pub objects: NewObjects,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ResolvedFile {
+    pub path: TreePath,
+    /// `None` deletes the file.
+    pub id: Option<String>,
+    /// `None` keeps the mode that the merge gave the file.
+    pub mode: Option<FileMode>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -249,7 +358,24 @@ pub enum Answer {
     /// The archive follows.
     Archive {
         commit: String,
+        /// Whether `export-subst` may give other bytes for this commit once the refs change.
+        #[serde(default)]
+        may_vary: bool,
     },
+    /// `size` bytes follow. `base` is `None` for a root commit.
+    Diff {
+        base: Option<String>,
+        head: String,
+        size: ByteSize,
+    },
+    /// The files in the order of `git grep`.
+    Matches {
+        commit: String,
+        files: Vec<MatchedFile>,
+        is_truncated: bool,
+    },
+    /// `None` for a path that does not exist.
+    Entries(Vec<Option<TreeEntry>>),
     /// The contents of the tree objects follow, in this order.
     Directories {
         commit: String,
@@ -258,6 +384,30 @@ pub enum Answer {
     /// Git would convert no file.
     Clean,
     Merge(MergeResult),
+    Preview(Box<MergePreview>),
+    /// The new commit and the files that it writes. A pack of its new objects follows.
+    Applied {
+        commit: Box<Commit>,
+        files: Vec<TreeEntry>,
+    },
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MatchedFile {
+    pub path: TreePath,
+    pub lines: Vec<FoundLine>,
+}
+
+/// A line that matches, or one of its context.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FoundLine {
+    /// Counts from one.
+    pub number: u64,
+    pub is_match: bool,
+    /// Without its newline.
+    pub text: GitBytes,
+    /// Whether `text` is only the start of the line.
+    pub is_truncated: bool,
 }
 
 /// What a query did not find.
@@ -314,6 +464,10 @@ impl FileMode {
 
     pub const fn is_regular(self) -> bool {
         matches!(self, Self::File | Self::Executable)
+    }
+
+    pub const fn is_blob(self) -> bool {
+        !matches!(self, Self::Directory | Self::Submodule)
     }
 
     /// Returns the six digits that git prints. A tree object omits the leading zero.
@@ -517,4 +671,33 @@ pub enum MergeResult {
     Conflict(Paged<TreePath>),
     /// The new commit. A pack of the objects that its parents do not reach follows.
     Merged(Box<Commit>),
+}
+
+/// What a merge would do.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MergePreview {
+    pub base: String,
+    pub head: String,
+    /// The first changes to `base`, with conflict markers. `None` if the merge is up to date.
+    pub changes: Option<Changes>,
+    /// `None` if the merge is clean.
+    pub conflicts: Option<Paged<Conflict>>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Conflict {
+    pub path: TreePath,
+    /// The file in the merge base, the base and the head, where it exists. A conflict between
+    /// renamed directories has none.
+    pub sides: [Option<ConflictSide>; 3],
+    /// Git's description.
+    pub reason: String,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ConflictSide {
+    pub mode: FileMode,
+    pub id: String,
+    /// `None` for a submodule, and beyond the size limits.
+    pub content: Option<GitBytes>,
 }

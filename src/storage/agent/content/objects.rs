@@ -1,19 +1,24 @@
 //! Answers an [`ObjectQuery`] with git, once its ref names are resolved. Small files need no git.
 //!
-//! Git gets only object IDs, literal paths after `--`, and the values of fixed options. Its output
-//! is parsed as it arrives, so the size of an object or a diff does not determine the agent's
-//! memory. The caller limits the time by dropping the future.
+//! Git's arguments are only object IDs, paths after `--`, and the values of fixed options. Its
+//! output is parsed as it arrives, so the size of an object or a diff does not determine the
+//! agent's memory. The caller limits the time by dropping the future.
 
+mod apply;
 mod archive;
 mod attributes;
 mod budget;
 mod changes;
 mod clean_clone;
+mod diff;
 mod files;
 mod gitmodules;
+mod grep;
 mod history;
 mod merge;
+mod new_tree;
 mod process;
+mod raw_diff;
 mod reader;
 mod revisions;
 mod scratch;
@@ -22,6 +27,7 @@ mod tag;
 #[cfg(test)]
 mod tests;
 mod tree;
+mod workspace;
 
 use std::ffi::OsString;
 use std::path::Path;
@@ -34,11 +40,15 @@ use trued_git::{Git, GitCommand};
 use trued_model::ByteSize;
 use trued_model::fleet::ObjectFormat;
 use trued_model::hidden_refs::HiddenRefs;
-use trued_model::wire::content::{Answer, MAX_PAGE_SIZE, Missing, ObjectQuery, Page, Paged};
+use trued_model::wire::content::{
+    Answer, MAX_PAGE_SIZE, Missing, ObjectQuery, Page, Paged, Resolution,
+};
 use trued_model::wire::read::{FailureKind, GitFailure};
 use trued_runtime::memory::Account;
 
 use self::budget::Budget;
+use self::merge::Merge;
+use self::process::Process;
 use self::reader::ObjectReader;
 use crate::replica_store::ReplicaStore;
 
@@ -79,10 +89,12 @@ pub(crate) struct QueryContext<'a> {
     pub repository: &'a Path,
     pub format: ObjectFormat,
     pub hidden_refs: &'a HiddenRefs,
-    /// Provides scratch directories, and the disk space of a merge.
+    /// Provides scratch directories, and their disk space.
     pub store: &'a ReplicaStore,
     /// The client's share of the memory budget.
     pub account: &'a Account,
+    /// Replaces the replica's object directory, and has that as an alternate.
+    pub object_directory: Option<&'a Path>,
 }
 
 pub(crate) struct Answered {
@@ -147,10 +159,7 @@ async fn dispatch(
             files::blob(reader, object).await
         }
         ObjectQuery::CheckEdits { parent, attribute_files, edits } => {
-            let parent = match parent {
-                Some(name) => Some(revisions::commit(context, &mut reader, name).await?),
-                None => None,
-            };
+            let parent = revisions::optional_commit(context, &mut reader, parent.as_ref()).await?;
             let parent = parent.as_deref();
             let check =
                 clean_clone::check_edits(context, budget, reader, parent, attribute_files, edits);
@@ -197,11 +206,41 @@ async fn dispatch(
             reader.finish().await?;
             Ok(archive::archive(context, id, *format, stem).await?)
         }
-        ObjectQuery::Merge { base, head, method, commit } => {
-            let base = revisions::root(context, &mut reader, base).await?;
+        ObjectQuery::Diff { base, head } => {
+            let base = revisions::optional_commit(context, &mut reader, base.as_ref()).await?;
             let head = revisions::commit(context, &mut reader, head).await?;
+            diff::diff(context, budget, reader, base, head).await
+        }
+        ObjectQuery::Grep { commit, search } => {
+            let id = revisions::commit(context, &mut reader, commit).await?;
             reader.finish().await?;
-            merge::merge(context, budget, base, head, *method, commit).await
+            Ok(grep::grep(context, budget, id, search).await?.into())
+        }
+        ObjectQuery::Entries { paths } => {
+            Ok(files::entries(context, budget, reader, paths).await?.into())
+        }
+        ObjectQuery::CheckTree { parent, tree, objects } => {
+            let parent = revisions::optional_commit(context, &mut reader, parent.as_ref()).await?;
+            reader.finish().await?;
+            new_tree::check(context, budget, parent, tree, objects).await?;
+            Ok(Answer::Clean.into())
+        }
+        ObjectQuery::Apply { parent, patch, commit } => {
+            let parent = revisions::optional_commit(context, &mut reader, parent.as_ref()).await?;
+            reader.finish().await?;
+            apply::apply(context, budget, parent, &patch.0, commit).await
+        }
+        ObjectQuery::Merge { base, head, method, commit } => {
+            let merge = Merge::new(context, reader, base, head, *method).await?;
+            merge.commit(context, budget, &Resolution::default(), commit).await
+        }
+        ObjectQuery::Resolve { base, head, method, resolution, commit } => {
+            let merge = Merge::new(context, reader, base, head, *method).await?;
+            merge.commit(context, budget, resolution, commit).await
+        }
+        ObjectQuery::Preview { base, head, method, resolution } => {
+            let merge = Merge::new(context, reader, base, head, *method).await?;
+            Ok(Answer::Preview(Box::new(merge.preview(context, budget, resolution).await?)).into())
         }
     }
 }
@@ -229,8 +268,29 @@ impl QueryContext<'_> {
         if !is_ascii {
             command = command.setting("commitGraph.readChangedPaths", "false");
         }
+        if let Some(directory) = self.object_directory {
+            command = command.env("GIT_OBJECT_DIRECTORY", directory.into());
+        }
         // Git 2.43 to 2.45 would read attributes from `HEAD`, which is not part of the query.
         command.setting("attr.tree", "")
+    }
+
+    /// Like [`Self::command`], for a git that runs in a work tree.
+    fn command_in(
+        self,
+        work_tree: &Path,
+        options: &str,
+        arguments: &[&str],
+    ) -> Result<GitCommand, QueryError> {
+        let repository = std::path::absolute(self.repository)
+            .map_err(|error| process::interrupted(format!("cannot locate the replica: {error}")))?;
+        let mut all: Vec<OsString> = vec![repository.into(), "-C".into(), work_tree.into()];
+        all.extend(options.split(' ').chain(arguments.iter().copied()).map(OsString::from));
+        Ok(self.command("-c core.fsync=none --work-tree=. --git-dir", all))
+    }
+
+    fn start(self, options: &str, arguments: &[&str]) -> Result<Process, QueryError> {
+        Process::start(self, self.command(options, arguments))
     }
 
     fn is_id(self, text: &str) -> bool {
@@ -247,6 +307,11 @@ impl From<Answer> for Answered {
 impl QueryError {
     fn new(kind: FailureKind, reason: impl Into<String>) -> Self {
         Self::Failed(GitFailure { kind, reason: reason.into() })
+    }
+
+    /// No replica can answer the query. The client gets the reason.
+    fn refused(reason: impl Into<String>) -> Self {
+        Self::new(FailureKind::InvalidRequest, reason)
     }
 
     /// An object is missing or unreadable, or git's output about it makes no sense.

@@ -18,7 +18,7 @@ use super::ContentEncoding;
 /// Maximum request size in bytes, before and after decompression: over a million wants and haves.
 const MAX_REQUEST: usize = 128 << 20;
 /// Maximum size in bytes of a request that is buffered, and can therefore be cached and validated.
-const MAX_BUFFERED: usize = 1 << 20;
+pub(super) const MAX_BUFFERED: usize = 1 << 20;
 /// Maximum time for buffering. The caller needs the response headers before its own timeout.
 const BUFFER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum pause in a request body. Longer than the router's limit for its client.
@@ -67,15 +67,15 @@ impl RequestBody {
         self.decoder.result == Some(Ok(()))
     }
 
-    /// Returns about [`MAX_BUFFERED`] bytes at most, however slowly they arrive, and discards the
-    /// rest.
+    /// Returns about `max_len` bytes at most, however slowly they arrive, and discards the rest.
     pub(super) async fn into_prefix(
         mut self,
+        max_len: usize,
         mut memory: Reservation,
     ) -> Result<Bytes, MemoryError> {
         memory.grow(self.head.len())?;
         let mut prefix = self.head.to_vec();
-        while prefix.len() <= MAX_BUFFERED
+        while prefix.len() <= max_len
             && let Some(plain) = self.decoder.next().await
         {
             prefix.extend_from_slice(&plain);

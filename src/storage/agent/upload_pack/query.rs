@@ -8,7 +8,9 @@ use std::sync::Arc;
 use axum::body::Body;
 use trued_model::id::RepositoryId;
 use trued_model::traffic::Operation;
-use trued_model::wire::content::{ContentQuery, GitBytes, ObjectQuery, Page};
+use trued_model::wire::content::{
+    ContentQuery, GitBytes, INVALID_QUERY, MAX_QUERY_BYTES, ObjectQuery, Page,
+};
 use trued_model::wire::push::RefName;
 use trued_model::wire::read::GitFailure;
 use trued_model::wire::{RpcError, RpcErrorCode};
@@ -65,27 +67,28 @@ impl ReadServer {
         let account = MemoryBudget::process().account(&options.client);
         let body = RequestBody::buffer(request, encoding, account.empty()).await;
         let body = body.map_err(|error| memory_error(&error))?;
-        let json = body.into_prefix(account.empty()).await.map_err(|error| memory_error(&error))?;
+        let json = body.into_prefix(MAX_QUERY_BYTES, account.empty()).await;
+        let json = json.map_err(|error| memory_error(&error))?;
         let memory =
             account.reserve(json.len() * QUERY_OVERHEAD).map_err(|error| memory_error(&error))?;
-        let query: ContentQuery = serde_json::from_slice(&json).map_err(|error| {
-            RpcError::new(RpcErrorCode::BadRequest, format!("invalid content query: {error}"))
-        })?;
-        let is_archive = matches!(query, ContentQuery::Objects(ObjectQuery::Archive { .. }));
-        let operation = if is_archive { Operation::Archive } else { Operation::Content };
 
         let store = Arc::clone(&self.store);
         let hidden = options.hidden_refs.clone();
         let expected = options.expected_refs;
-        let planned = disk::blocking(move || {
+        let (operation, canonical, planned) = disk::blocking(move || {
+            let query: ContentQuery = serde_json::from_slice(&json).map_err(|error| {
+                RpcError::new(RpcErrorCode::BadRequest, format!("{INVALID_QUERY}: {error}"))
+            })?;
+            let is_archive = matches!(query, ContentQuery::Objects(ObjectQuery::Archive { .. }));
+            let operation = if is_archive { Operation::Archive } else { Operation::Content };
             // This also sanitizes the replica's configuration before git reads it.
             let source = storage::ref_source_blocking(&store, id)?;
             let refs = VisibleRefs { store, source, hidden, expected };
-            Ok(Box::new(PlannedQuery { plan: Plan::new(query, &refs), refs, account, memory }))
+            let planned = PlannedQuery { plan: Plan::new(query, &refs), refs, account, memory };
+            Ok((operation, planned.canonical(&json), Box::new(planned)))
         })
         .await?;
 
-        let canonical = planned.canonical(&json);
         let log =
             options.is_client_traffic().then(|| self.log.begin(id, &options.client, operation));
         Ok(ParsedRead {
@@ -144,12 +147,18 @@ impl PlannedQuery {
 
 /// The queries of a write are not repeated, and an abbreviation's meaning depends on the refs.
 fn is_cacheable(query: &ObjectQuery<Resolved>) -> bool {
-    !matches!(
-        query,
+    let is_of_write = match query {
         ObjectQuery::Merge { .. }
-            | ObjectQuery::Directories { .. }
-            | ObjectQuery::CheckEdits { .. }
-    ) && !has_name(query, |name| matches!(name.start, Start::Abbreviation(_)))
+        | ObjectQuery::Resolve { .. }
+        | ObjectQuery::Apply { .. }
+        | ObjectQuery::Entries { .. }
+        | ObjectQuery::Directories { .. }
+        | ObjectQuery::CheckEdits { .. }
+        | ObjectQuery::CheckTree { .. } => true,
+        ObjectQuery::Preview { resolution, .. } => !resolution.files.is_empty(),
+        _ => false,
+    };
+    !is_of_write && !has_name(query, |name| matches!(name.start, Start::Abbreviation(_)))
 }
 
 /// Returns whether any name in the query meets the condition.

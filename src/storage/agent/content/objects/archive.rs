@@ -3,7 +3,6 @@
 use futures::StreamExt as _;
 use trued_git::unusable_content;
 use trued_model::wire::content::{Answer, ArchiveFormat};
-use trued_model::wire::read::FailureKind;
 
 use super::process::Process;
 use super::scratch::{Contents, Scratch};
@@ -20,7 +19,7 @@ pub(super) async fn archive(
     stem: &str,
 ) -> Result<Answered, QueryError> {
     if stem.len() > MAX_PATH_LEN || stem.contains('\0') {
-        return Err(QueryError::new(FailureKind::InvalidRequest, "the archive's name is invalid"));
+        return Err(QueryError::refused("the archive's name is invalid"));
     }
     let options = match format {
         ArchiveFormat::TarGz => "archive --format=tar.gz",
@@ -29,6 +28,7 @@ pub(super) async fn archive(
     let prefix = format!("--prefix={stem}-{commit:.ID_DIGITS$}/");
     let arguments = [prefix.as_str(), "--end-of-options", &commit];
 
+    let may_vary = mentions_substitution(context, &commit).await?;
     // The attribute `export-subst` expands placeholders such as `%D` from all refs, and no setting
     // restricts them.
     let scratch = if context.hidden_refs.patterns().is_empty() {
@@ -46,5 +46,16 @@ pub(super) async fn archive(
     let data = data.inspect(move |_| {
         let _ = &scratch;
     });
-    Ok(Answered { answer: Answer::Archive { commit }, data: data.boxed() })
+    Ok(Answered { answer: Answer::Archive { commit, may_vary }, data: data.boxed() })
+}
+
+async fn mentions_substitution(
+    context: QueryContext<'_>,
+    commit: &str,
+) -> Result<bool, QueryError> {
+    let options = "grep --quiet --threads=1 -F -e export-subst";
+    let mut git = context.start(options, &[commit, "--", ":(glob)**/.gitattributes"])?;
+    let exit = git.exit().await?;
+    git.check_negative(&exit)?;
+    Ok(exit.ok())
 }

@@ -4,7 +4,6 @@
 //! definition in the configuration, which a replica does not have.
 
 use std::collections::HashSet;
-use std::path::Path;
 
 use trued_model::wire::content::{FileMode, GitBytes, TreeEntry, TreePath, is_attribute_file};
 
@@ -14,7 +13,8 @@ use super::reader::{Kind, ObjectReader};
 use super::scratch::{AttributeFiles, invalid_path};
 use super::{MAX_PATH_LEN, QueryContext, QueryError, Stop, components};
 
-/// Maximum number of files in a commit that is merged, or whose attributes are edited.
+/// Maximum number of files in a commit that is merged or patched, that copies files, or whose
+/// attributes are edited.
 const MAX_FILES: usize = 2_000_000;
 const MAX_ATTRIBUTE_FILES: usize = 1_000;
 /// Maximum number of directories above them. A tree that repeats a subtree has any number.
@@ -26,49 +26,23 @@ const MAX_ATTRIBUTE_PATH_LEN: usize = 2 << 10;
 const MAX_DEPTH: usize = 32;
 const TOO_LARGE: Stop = Stop::TooLarge("the .gitattributes files exceed a limit; use git and push");
 
-/// The objects of the replica, and those of a merge's object `directory`.
-#[derive(Clone, Copy)]
-pub(super) struct Objects<'a> {
-    pub(super) context: QueryContext<'a>,
-    pub(super) directory: Option<&'a Path>,
-}
-
-impl Objects<'_> {
-    pub(super) fn start(self, options: &str, ids: &[&str]) -> Result<Process, QueryError> {
-        let mut command = self.context.command(options, ids.iter().copied());
-        if let Some(directory) = self.directory {
-            command = command.env("GIT_OBJECT_DIRECTORY", directory.into());
-        }
-        Process::start(self.context, command)
-    }
-
-    pub(super) fn reader(self) -> Result<ObjectReader, QueryError> {
-        Ok(ObjectReader::new(self.start("cat-file --batch-command", &[])?, self.context.format))
-    }
-
-    /// Starts a listing for [`next_file`].
-    pub(super) fn files(self, tree: &str) -> Result<Process, QueryError> {
-        self.start("ls-tree -r -z --end-of-options", &[tree])
-    }
-}
-
 /// Returns the attribute files of the base, or `None` if neither side has any.
 pub(super) async fn of_merge(
     context: QueryContext<'_>,
     budget: &mut Budget,
-    [base, head]: &[String; 2],
+    base: &str,
+    head: &str,
 ) -> Result<Option<AttributeFiles>, Stop> {
-    let objects = Objects { context, directory: None };
     // Git also looks for attributes along the paths of the head, so they must be valid too.
-    let of_head = list(objects, budget, head).await?;
-    let mut files = list(objects, budget, base).await?;
+    let of_head = list(context, budget, head).await?;
+    let mut files = list(context, budget, base).await?;
     if files.is_empty() {
         return Ok((!of_head.is_empty()).then(Vec::new));
     }
 
     // A merge ignores an attribute file that is a symlink.
     files.retain(|file| file.mode.is_regular());
-    let mut reader = objects.reader()?;
+    let mut reader = ObjectReader::start(context)?;
     let files = read(&mut reader, budget, &files, Vec::new()).await?;
     reader.finish().await?;
     Ok(Some(files))
@@ -98,11 +72,11 @@ pub(super) async fn read(
 /// Checks all paths of a tree, and returns its attribute files. They include symlinks, whose blobs
 /// a clone reads from its index as if they were attributes.
 pub(super) async fn list(
-    objects: Objects<'_>,
+    context: QueryContext<'_>,
     budget: &mut Budget,
     tree: &str,
 ) -> Result<Vec<TreeEntry>, Stop> {
-    let mut git = objects.files(tree)?;
+    let mut git = start_listing(context, tree)?;
     let mut files = Vec::new();
     for _ in 0..=MAX_FILES {
         let Some(file) = next_file(&mut git).await? else { return Ok(files) };
@@ -112,11 +86,16 @@ pub(super) async fn list(
         if files.len() == MAX_ATTRIBUTE_FILES {
             return Err(TOO_LARGE);
         }
-        check_path(&file.path)?;
+        check_limits(&file.path)?;
         budget.add_data(file.path.0.len() + file.id.len())?;
         files.push(file);
     }
     Err(Stop::TooLarge("a commit has too many files; use git and push"))
+}
+
+/// Starts a listing for [`next_file`].
+pub(super) fn start_listing(context: QueryContext<'_>, tree: &str) -> Result<Process, QueryError> {
+    context.start("ls-tree -r -z --end-of-options", &[tree])
 }
 
 /// Returns `None` once git has succeeded.
@@ -136,7 +115,7 @@ pub(super) async fn next_file(git: &mut Process) -> Result<Option<TreeEntry>, Qu
 fn check_paths<'a>(paths: impl Iterator<Item = &'a TreePath>) -> Result<(), Stop> {
     let mut directories = HashSet::new();
     for path in paths {
-        check_path(path)?;
+        check_limits(path)?;
         let slashes = path.0.iter().enumerate().filter(|(_, byte)| **byte == b'/');
         directories.extend(slashes.map(|(end, _)| &path.0[..end]));
         if directories.len() > MAX_DIRECTORIES {
@@ -146,7 +125,7 @@ fn check_paths<'a>(paths: impl Iterator<Item = &'a TreePath>) -> Result<(), Stop
     Ok(())
 }
 
-fn check_path(path: &TreePath) -> Result<(), Stop> {
+fn check_limits(path: &TreePath) -> Result<(), Stop> {
     let depth = components(&path.0).ok_or_else(invalid_path)?.len();
     if path.0.len() > MAX_ATTRIBUTE_PATH_LEN || depth > MAX_DEPTH { Err(TOO_LARGE) } else { Ok(()) }
 }

@@ -15,6 +15,8 @@ use super::{MAX_PATH_LEN, QueryContext, QueryError, Stop, page_size};
 const DIFF: &str = "diff-tree -r -M -z --raw --numstat -p --no-abbrev --root --no-commit-id \
     --no-ext-diff --no-textconv --ignore-submodules=none --end-of-options";
 
+/// The files of an answer that has no pages of them.
+pub(super) const FIRST_FILES: Page = Page { skip: 0, limit: 300 };
 const MAX_PATCH_BYTES: usize = 256 << 10;
 /// Bytes of JSON for all patches of an answer.
 const MAX_TOTAL_PATCH_BYTES: usize = 2 << 20;

@@ -5,23 +5,21 @@
 //! was already modified in a clone does not block other writes.
 
 use std::collections::HashSet;
-use std::ffi::OsString;
-use std::path::Path;
 
 use trued_git::conversion::{ATTRIBUTES, Conversion, Mismatch, summarize};
 use trued_model::ByteSize;
 use trued_model::humanize::truncate;
 use trued_model::wire::content::{
-    ContentSummary, Crlf, EditedFile, FileMode, GitBytes, TreeEntry, TreePath, is_attribute_file,
+    ContentSummary, Crlf, EditedFile, TreeEntry, TreePath, is_attribute_file,
 };
-use trued_model::wire::read::FailureKind;
 
-use super::attributes::{self, Objects, next_file};
+use super::attributes::{self, next_file, start_listing};
 use super::budget::Budget;
-use super::process::{Process, interrupted, unexpected_output};
+use super::process::{Process, interrupted};
+use super::raw_diff::{self, Change};
 use super::reader::{Kind, ObjectReader};
 use super::scratch::{Contents, Scratch};
-use super::{MAX_PATH_LEN, QueryContext, QueryError, Stop};
+use super::{QueryContext, QueryError, Stop};
 
 /// Maximum size of a stored file that is checked.
 const MAX_FILE_SIZE: ByteSize = ByteSize::mib(16);
@@ -37,28 +35,21 @@ pub(super) async fn check_edits(
     above: &[TreeEntry],
     edits: &[EditedFile],
 ) -> Result<(), Stop> {
-    let objects = Objects { context, directory: None };
     let affected_tree = parent.filter(|_| edits.iter().any(|edit| is_attribute_file(&edit.path)));
     let old = match affected_tree {
-        Some(tree) => attributes::list(objects, budget, tree).await?,
+        Some(tree) => attributes::list(context, budget, tree).await?,
         None => above.to_vec(),
     };
     let edited: HashSet<&TreePath> = edits.iter().map(|edit| &edit.path).collect();
     let mut kept = old.clone();
     kept.retain(|file| !edited.contains(&file.path));
 
-    let mut checker = Checker { objects, reader };
+    let mut checker = Checker { context, reader };
     let mut after = checker.matcher(budget, &kept, edits).await?;
     for edit in edits {
         let Some(summary) = edit.content else { continue };
-        let mut conversion = after.conversion(&edit.path).await?;
-        if conversion.check(summary) == Err(Mismatch::Crlf)
-            && let Some(id) = &edit.old_id
-            && checker.summarize(id).await?.crlf == Crlf::InText
-        {
-            conversion = conversion.without_auto();
-        }
-        conversion.check(summary).map_err(|mismatch| refusal(&edit.path, mismatch))?;
+        let conversion = after.conversion(&edit.path).await?;
+        checker.check_written(&edit.path, summary, conversion, edit.old_id.as_deref()).await?;
     }
     if let Some(tree) = affected_tree {
         checker.check_tree(budget, tree, &old, &mut after, &edited).await?;
@@ -67,59 +58,49 @@ pub(super) async fn check_edits(
     Ok(checker.reader.finish().await?)
 }
 
-/// Checks `tree`, the result of a merge. It skips the files that either side has with the same
-/// content and conversion.
-pub(super) async fn check_merge(
-    objects: Objects<'_>,
+/// Checks `tree`, which follows `base`, and may merge `head`. It skips the files that either has
+/// with the same content and conversion. `written` are the blobs that come from the client.
+pub(super) async fn check_result(
+    context: QueryContext<'_>,
     budget: &mut Budget,
     base: &str,
-    head: &str,
+    head: Option<&str>,
     tree: &str,
+    written: &[String],
 ) -> Result<(), Stop> {
-    let old = attributes::list(objects, budget, base).await?;
-    let new = attributes::list(objects, budget, tree).await?;
-    let mut checker = Checker { objects, reader: objects.reader()? };
+    let new = attributes::list(context, budget, tree).await?;
+    if new.is_empty() {
+        return Ok(());
+    }
+    let old = attributes::list(context, budget, base).await?;
+    let mut checker = Checker { context, reader: ObjectReader::start(context)? };
     let mut after = checker.matcher(budget, &new, &[]).await?;
-    let head_attributes = attributes::list(objects, budget, head).await?;
-    let mut on_head = if head_attributes == new {
-        None
-    } else {
-        Some(checker.matcher(budget, &head_attributes, &[]).await?)
+    let mut head = match head {
+        Some(head) => Some(Head::start(&mut checker, budget, head, &new).await?),
+        None => None,
     };
-    let mut head_files = objects.files(head)?;
-    let mut head_file = next_file(&mut head_files).await?;
-    let is_regular =
-        |mode: &str| FileMode::parse(mode.as_bytes()).is_some_and(FileMode::is_regular);
 
-    let mut git = objects.start("diff-tree -r -z --no-renames --end-of-options", &[base, tree])?;
-    while let Some(header) = git.next_text(0).await? {
-        let path = GitBytes(git.field(0, MAX_PATH_LEN).await?);
-        let fields: Vec<&str> = header.split(' ').collect();
-        let [old_mode, mode, old_id, id, _] = fields[..] else {
-            return Err(unexpected_output("diff-tree").into());
-        };
-        if !is_regular(mode) || (old_id == id && is_regular(old_mode.trim_start_matches(':'))) {
+    let mut git = raw_diff::between(context, base, tree)?;
+    while let Some(Change { path, old, new }) = raw_diff::next(&mut git).await? {
+        let old_id = old.filter(|old| old.mode.is_regular()).map(|old| old.id);
+        let Some(id) = new.filter(|new| new.mode.is_regular()).map(|new| new.id) else { continue };
+        if old_id.as_ref() == Some(&id) {
             continue;
         }
         let conversion = after.conversion(&path).await?;
-        let head_conversion = match &mut on_head {
-            Some(matcher) => matcher.conversion(&path).await?,
-            None => conversion,
-        };
-        // Both lists are in bytewise order of their paths.
-        while head_file.as_ref().is_some_and(|file| file.path.0 < path.0) {
-            head_file = next_file(&mut head_files).await?;
+        if let Some(head) = &mut head
+            && head.has(&path, &id, conversion).await?
+        {
+            continue;
         }
-        let is_as_on_head = conversion == head_conversion
-            && head_file
-                .as_ref()
-                .is_some_and(|file| file.path == path && file.id == id && file.mode.is_regular());
-        if !is_as_on_head && let Some(mismatch) = checker.mismatch(id, conversion).await? {
+        if conversion != Conversion::default() && written.contains(&id) {
+            let summary = checker.summarize(&id).await?;
+            checker.check_written(&path, summary, conversion, old_id.as_deref()).await?;
+        } else if let Some(mismatch) = checker.mismatch(&id, conversion).await? {
             return Err(refusal(&path, mismatch));
         }
     }
-    git.finish().await?;
-    drop((head_files, on_head));
+    drop(head);
     if old != new {
         checker.check_tree(budget, tree, &old, &mut after, &HashSet::new()).await?;
     }
@@ -127,12 +108,75 @@ pub(super) async fn check_merge(
     Ok(checker.reader.finish().await?)
 }
 
+/// The files of the head of a merge.
+struct Head {
+    files: Process,
+    current: Option<TreeEntry>,
+    /// `None` if the result has the same attribute files.
+    matcher: Option<Matcher>,
+}
+
+impl Head {
+    async fn start(
+        checker: &mut Checker<'_>,
+        budget: &mut Budget,
+        commit: &str,
+        result_attributes: &[TreeEntry],
+    ) -> Result<Self, Stop> {
+        let own = attributes::list(checker.context, budget, commit).await?;
+        let matcher = if own == result_attributes {
+            None
+        } else {
+            Some(checker.matcher(budget, &own, &[]).await?)
+        };
+        let mut files = start_listing(checker.context, commit)?;
+        Ok(Self { current: next_file(&mut files).await?, files, matcher })
+    }
+
+    /// Whether it has this file, with this conversion. Paths must come in bytewise order.
+    async fn has(
+        &mut self,
+        path: &TreePath,
+        id: &str,
+        conversion: Conversion,
+    ) -> Result<bool, QueryError> {
+        while self.current.as_ref().is_some_and(|file| file.path < *path) {
+            self.current = next_file(&mut self.files).await?;
+        }
+        let is_same = |file: &TreeEntry| file.path == *path && file.id == id;
+        if !self.current.as_ref().is_some_and(|file| is_same(file) && file.mode.is_regular()) {
+            return Ok(false);
+        }
+        match &mut self.matcher {
+            Some(matcher) => Ok(matcher.conversion(path).await? == conversion),
+            None => Ok(true),
+        }
+    }
+}
+
 struct Checker<'a> {
-    objects: Objects<'a>,
+    context: QueryContext<'a>,
     reader: ObjectReader,
 }
 
 impl Checker<'_> {
+    /// Checks content as `git add` would over the regular file `old_id`.
+    async fn check_written(
+        &mut self,
+        path: &TreePath,
+        content: ContentSummary,
+        mut conversion: Conversion,
+        old_id: Option<&str>,
+    ) -> Result<(), Stop> {
+        if conversion.check(content) == Err(Mismatch::Crlf)
+            && let Some(id) = old_id
+            && self.summarize(id).await?.crlf == Crlf::InText
+        {
+            conversion = conversion.without_auto();
+        }
+        conversion.check(content).map_err(|mismatch| refusal(path, mismatch))
+    }
+
     /// Starts a matcher for the `stored` attribute files and those that `edits` write.
     async fn matcher(
         &mut self,
@@ -140,12 +184,14 @@ impl Checker<'_> {
         stored: &[TreeEntry],
         edits: &[EditedFile],
     ) -> Result<Matcher, Stop> {
-        let context = self.objects.context;
+        let context = self.context;
         let text = |edit: &EditedFile| Some((edit.path.clone(), edit.attributes.clone()?.0));
         let edited = edits.iter().filter_map(text).collect();
         let files = attributes::read(&mut self.reader, budget, stored, edited).await?;
         let scratch = Scratch::create(context, Contents::WorkTree(files)).await?;
-        Ok(Matcher { git: start_check_attr(context, &scratch.work_tree())?, _work_tree: scratch })
+        let command =
+            context.command_in(&scratch.work_tree(), "check-attr --stdin -z", &ATTRIBUTES);
+        Ok(Matcher { git: Process::start(context, command?)?, _work_tree: scratch })
     }
 
     /// Checks the files of `tree` that were clean with the `old` attribute files.
@@ -158,7 +204,7 @@ impl Checker<'_> {
         skipped: &HashSet<&TreePath>,
     ) -> Result<(), Stop> {
         let mut before = self.matcher(budget, old, &[]).await?;
-        let mut files = self.objects.files(tree)?;
+        let mut files = start_listing(self.context, tree)?;
         while let Some(TreeEntry { path, mode, id, .. }) = next_file(&mut files).await? {
             if !mode.is_regular() || skipped.contains(&path) {
                 continue;
@@ -195,7 +241,7 @@ impl Checker<'_> {
                 "a file that .gitattributes may convert is too large to check; use git and push",
             ));
         }
-        let mut memory = Budget::new(self.objects.context.account);
+        let mut memory = Budget::new(self.context.account);
         // A vector doubles its capacity.
         memory.add_data(2 * size.as_usize())?;
         let content = self.reader.prefix(id, Kind::Blob, size.as_usize()).await?;
@@ -225,17 +271,8 @@ impl Matcher {
     }
 }
 
-fn start_check_attr(context: QueryContext<'_>, work_tree: &Path) -> Result<Process, QueryError> {
-    let repository = std::path::absolute(context.repository)
-        .map_err(|error| interrupted(format!("cannot locate the replica: {error}")))?;
-    let mut arguments: Vec<OsString> = vec![repository.into(), "-C".into(), work_tree.into()];
-    arguments.extend(["check-attr", "--stdin", "-z"].map(OsString::from));
-    arguments.extend(ATTRIBUTES.map(OsString::from));
-    Process::start(context, context.command("--work-tree=. --git-dir", arguments))
-}
-
 fn refusal(path: &TreePath, mismatch: Mismatch) -> Stop {
     let path = truncate(&path.to_string(), MAX_SHOWN_CHARS);
     let reason = format!(".gitattributes would make git convert {path}: {mismatch}");
-    QueryError::new(FailureKind::InvalidRequest, reason).into()
+    QueryError::refused(reason).into()
 }

@@ -1,7 +1,8 @@
 //! Answers the queries for files and directories, which need no git but their [`ObjectReader`].
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 
+use trued_git::new_file;
 use trued_git::tree::RawEntry;
 use trued_model::ByteSize;
 use trued_model::wire::content::{
@@ -10,13 +11,18 @@ use trued_model::wire::content::{
 
 use super::budget::Budget;
 use super::reader::{Kind, Object, ObjectReader};
-use super::revisions::Root;
-use super::{Answered, MAX_PATH_LEN, Stop, components, gitmodules, page_size, paged};
+use super::revisions::{self, Root};
+use super::{
+    Answered, MAX_PATH_LEN, QueryContext, QueryError, Resolved, Stop, components, gitmodules,
+    page_size, paged,
+};
 
 /// Maximum total size of the trees of [`Answer::Directories`].
 const MAX_DIRECTORY_BYTES: ByteSize = ByteSize::mib(16);
 /// A larger `.gitmodules` is ignored.
 const MAX_GITMODULES_BYTES: ByteSize = ByteSize::kib(256);
+/// Symbolic links that are followed to a README, which may form a loop.
+const MAX_LINKS: usize = 8;
 const NOT_FOUND: Stop = Stop::NotFound(Missing::Path);
 
 pub(super) async fn path(
@@ -46,10 +52,10 @@ pub(super) async fn path(
     reader.scan_tree(&found.id, collect).await?;
 
     let mut entries = paged(items, page);
-    let blobs = entries.items.iter().filter(|entry| is_blob(entry.mode));
+    let blobs = entries.items.iter().filter(|entry| entry.mode.is_blob());
     let ids: Vec<_> = blobs.map(|entry| entry.id.clone()).collect();
     let sizes = reader.sizes(&ids).await?;
-    for (entry, size) in entries.items.iter_mut().filter(|entry| is_blob(entry.mode)).zip(sizes) {
+    for (entry, size) in entries.items.iter_mut().filter(|entry| entry.mode.is_blob()).zip(sizes) {
         entry.size = Some(size);
     }
     reader.finish().await?;
@@ -74,7 +80,61 @@ pub(super) async fn readme(
     };
     reader.scan_tree(&found.id, choose).await?;
     let (_, entry) = best.ok_or(NOT_FOUND)?;
+    let entry = follow_links(&mut reader, &root.tree, entry).await?.ok_or(NOT_FOUND)?;
     file(reader, root, entry, max_size).await
+}
+
+/// Returns the regular file in `tree` that `entry` is or leads to.
+async fn follow_links(
+    reader: &mut ObjectReader,
+    tree: &str,
+    mut entry: TreeEntry,
+) -> Result<Option<TreeEntry>, Stop> {
+    for _ in 0..MAX_LINKS {
+        if entry.mode != FileMode::Symlink {
+            break;
+        }
+        let target = reader.prefix(&entry.id, Kind::Blob, new_file::MAX_PATH_BYTES).await?;
+        let path = GitBytes([&entry.path.0, b"/../".as_slice(), &target].concat()).normalize();
+        let Some(path) = path.filter(|_| !target.starts_with(b"/")) else { return Ok(None) };
+        let Some(next) = find(reader, tree, &path.0).await? else { return Ok(None) };
+        entry = next;
+    }
+    Ok(entry.mode.is_regular().then_some(entry))
+}
+
+pub(super) async fn entries(
+    context: QueryContext<'_>,
+    budget: &mut Budget,
+    mut reader: ObjectReader,
+    paths: &[(Resolved, TreePath)],
+) -> Result<Answer, Stop> {
+    let mut entries = Vec::new();
+    for group in paths.chunk_by(|(one, _), (next, _)| one == next) {
+        let tree = revisions::tree(context, &mut reader, &group[0].0).await?;
+        let wanted = group.iter().map(|(_, path)| path).collect();
+        let found = find_all(&mut reader, &tree, wanted).await?;
+        for (_, path) in group {
+            let entry = match found.get(path) {
+                Some(entry) => Some(with_size(&mut reader, entry.clone()).await?),
+                None => None,
+            };
+            budget.add(&entry)?;
+            entries.push(entry);
+        }
+    }
+    reader.finish().await?;
+    Ok(Answer::Entries(entries))
+}
+
+pub(super) async fn with_size(
+    reader: &mut ObjectReader,
+    mut entry: TreeEntry,
+) -> Result<TreeEntry, QueryError> {
+    if entry.mode.is_blob() {
+        entry.size = Some(reader.info(&entry.id).await?.size);
+    }
+    Ok(entry)
 }
 
 pub(super) async fn blob(reader: ObjectReader, object: Object) -> Result<Answered, Stop> {
@@ -128,13 +188,12 @@ pub(super) async fn directories(
 async fn file(
     mut reader: ObjectReader,
     root: Root,
-    mut entry: TreeEntry,
+    entry: TreeEntry,
     max_size: ByteSize,
 ) -> Result<Answered, Stop> {
+    let entry = with_size(&mut reader, entry).await?;
     let mut submodule_url = None;
-    if is_blob(entry.mode) {
-        entry.size = Some(reader.info(&entry.id).await?.size);
-    } else {
+    if entry.mode == FileMode::Submodule {
         submodule_url = find_submodule_url(&mut reader, &root, &entry.path).await?;
     }
     let has_data = entry.size.is_some_and(|size| size <= max_size);
@@ -150,7 +209,7 @@ async fn find_submodule_url(
     path: &TreePath,
 ) -> Result<Option<String>, Stop> {
     let found = find(reader, &root.tree, b".gitmodules").await?;
-    let Some(entry) = found.filter(|entry| is_blob(entry.mode)) else { return Ok(None) };
+    let Some(entry) = found.filter(|entry| entry.mode.is_blob()) else { return Ok(None) };
     if reader.info(&entry.id).await?.size > MAX_GITMODULES_BYTES {
         return Ok(None);
     }
@@ -167,6 +226,33 @@ pub(super) async fn find_directory(
     found.filter(|entry| entry.mode == FileMode::Directory).ok_or(NOT_FOUND)
 }
 
+/// Returns the entries at the paths that exist, without their sizes. Reads each directory once.
+pub(super) async fn find_all(
+    reader: &mut ObjectReader,
+    tree: &str,
+    paths: Vec<&TreePath>,
+) -> Result<HashMap<TreePath, TreeEntry>, Stop> {
+    let mut paths: Vec<&[u8]> = paths.into_iter().map(|path| path.0.as_slice()).collect();
+    paths.sort_unstable();
+    let mut found = HashMap::from([(TreePath::default(), root_entry(tree))]);
+    let mut pending = BTreeMap::from([(TreePath::default(), tree.to_owned())]);
+    while let Some((directory, id)) = pending.pop_first() {
+        let select = |entry: &RawEntry<'_>| {
+            let path = join(&directory, entry.name);
+            let is_directory = entry.mode == FileMode::Directory && !entry.name.is_empty();
+            if is_directory && is_above_any(&path, &paths) {
+                pending.entry(path.clone()).or_insert_with(|| entry.id.to_string());
+            }
+            if paths.binary_search(&path.0.as_slice()).is_ok() {
+                found.entry(path).or_insert_with(|| child(&directory, entry));
+            }
+            Ok(())
+        };
+        reader.scan_tree(&id, select).await?;
+    }
+    Ok(found)
+}
+
 /// Returns the entry at `path`, without its size.
 async fn find(
     reader: &mut ObjectReader,
@@ -174,9 +260,7 @@ async fn find(
     path: &[u8],
 ) -> Result<Option<TreeEntry>, Stop> {
     let Some(names) = components(path) else { return Ok(None) };
-    let id = tree.to_owned();
-    let mut current =
-        TreeEntry { path: TreePath::default(), mode: FileMode::Directory, id, size: None };
+    let mut current = root_entry(tree);
     for name in names {
         if current.mode != FileMode::Directory {
             return Ok(None);
@@ -214,8 +298,9 @@ fn is_above_any(directory: &TreePath, sorted_paths: &[&[u8]]) -> bool {
     sorted_paths.get(first).is_some_and(|path| path.starts_with(&prefix))
 }
 
-const fn is_blob(mode: FileMode) -> bool {
-    !matches!(mode, FileMode::Directory | FileMode::Submodule)
+fn root_entry(tree: &str) -> TreeEntry {
+    let id = tree.to_owned();
+    TreeEntry { path: TreePath::default(), mode: FileMode::Directory, id, size: None }
 }
 
 fn child(directory: &TreePath, entry: &RawEntry<'_>) -> TreeEntry {

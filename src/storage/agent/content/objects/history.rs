@@ -31,7 +31,6 @@ const MAX_TIME: i64 = 253_402_300_799;
 const MAX_FILTER_TIME: i64 = 4_102_444_799;
 /// Git parses `--skip` as an `int`.
 const MAX_SKIP: usize = 1 << 30;
-const COMPARISON_FILES: Page = Page { skip: 0, limit: 300 };
 
 pub(super) async fn commit(
     context: QueryContext<'_>,
@@ -100,7 +99,7 @@ pub(super) async fn compare(
     let base = read(context, budget, base).await?;
     let merge_base = read(context, budget, &ancestor).await?;
     let changes = if page.skip == 0 {
-        Some(changes::between(context, budget, Some(&ancestor), &head, COMPARISON_FILES).await?)
+        Some(changes::between(context, budget, Some(&ancestor), &head, changes::FIRST_FILES).await?)
     } else {
         None
     };

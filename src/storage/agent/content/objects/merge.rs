@@ -1,194 +1,146 @@
-//! Builds a merge or a squash, and its pack, in a scratch object directory. The replica gets the
-//! objects only if the router pushes them.
+//! Builds or previews a merge or a squash, in a [`Workspace`].
 
-use std::ffi::OsString;
-use std::path::Path;
-use std::time::Duration;
+mod conflicts;
 
-use bytes::Bytes;
-use futures::{StreamExt as _, stream};
-use trued_model::ByteSize;
-use trued_model::wire::RpcError;
 use trued_model::wire::content::{
-    Answer, GitBytes, MAX_PAGE_SIZE, MergeMethod, MergeResult, NewCommit, Paged,
+    Answer, Conflict, MergeMethod, MergePreview, MergeResult, NewCommit, Paged, Resolution,
 };
-use trued_model::wire::read::FailureKind;
 
 use super::budget::Budget;
-use super::process::{Process, interrupted};
-use super::revisions::Root;
-use super::scratch::{Contents, Scratch};
-use super::{
-    Answered, MAX_PATH_LEN, QueryContext, QueryError, Stop, attributes, clean_clone, history,
-};
-use crate::disk;
-use crate::space::Reservation;
+use super::changes::{self, FIRST_FILES};
+use super::reader::ObjectReader;
+use super::revisions::{self, Root};
+use super::workspace::Workspace;
+use super::{Answered, QueryContext, Resolved, Stop, attributes, clean_clone, history};
 
-const MAX_PACK_BYTES: usize = 64 << 20;
-/// Maximum size of the objects that git writes. They include files with conflict markers.
-const MAX_SCRATCH_BYTES: ByteSize = ByteSize::mib(256);
-/// Disk space that a merge reserves before it starts.
-const INITIAL_SPACE: ByteSize = ByteSize::mib(1);
-const MEASURE_INTERVAL: Duration = Duration::from_millis(250);
-const TOO_LARGE: Stop = Stop::TooLarge("the merge is too large; merge with git and push");
-
-pub(super) async fn merge(
-    context: QueryContext<'_>,
-    budget: &mut Budget,
+pub(super) struct Merge {
     base: Root,
     head: String,
     method: MergeMethod,
-    commit: &NewCommit,
-) -> Result<Answered, Stop> {
-    if history::merge_base(context, &base.commit, &head).await? == head {
-        return Ok(Answer::Merge(MergeResult::UpToDate).into());
-    }
-    let space = context.store.reserve(INITIAL_SPACE).map_err(|error| no_space(&error))?;
-    let sides = [base.commit, head];
-    let attributes = attributes::of_merge(context, budget, &sides).await?;
-    let inputs = Inputs { sides, base_tree: base.tree, has_attributes: attributes.is_some() };
-    let scratch = Scratch::create(context, Contents::Merge(attributes.unwrap_or_default())).await?;
-    tokio::select! {
-        built = build(context, budget, &scratch, inputs, method, commit) => built,
-        stop = watch_size(scratch.path(), space) => Err(stop),
-    }
 }
 
-struct Inputs {
-    /// The base and the head.
-    sides: [String; 2],
-    base_tree: String,
+/// The tree of a merge, which has markers if there are conflicts.
+struct Merged {
+    tree: String,
+    conflicts: Option<Paged<Conflict>>,
+}
+
+/// A workspace with the attributes of the base.
+struct Prepared<'a> {
+    workspace: Workspace<'a>,
+    /// Whether either side has attribute files.
     has_attributes: bool,
 }
 
-async fn build(
-    context: QueryContext<'_>,
-    budget: &mut Budget,
-    scratch: &Scratch,
-    Inputs { sides, base_tree, has_attributes }: Inputs,
-    method: MergeMethod,
-    commit: &NewCommit,
-) -> Result<Answered, Stop> {
-    let options = "merge-tree --write-tree -z --name-only --no-messages --end-of-options";
-    let mut git = start(context, scratch, options, &sides)?;
-    let tree = git.text(0).await?;
-    let mut conflicts = Paged { items: Vec::new(), has_more: false };
-    while let Some(path) = git.next_field(0, MAX_PATH_LEN).await? {
-        let path = GitBytes(path);
-        let fits = conflicts.items.len() < MAX_PAGE_SIZE && path.0.len() <= MAX_PATH_LEN;
-        if !fits || !budget.try_add(&path)? {
-            conflicts.has_more = true;
-            return Ok(Answer::Merge(MergeResult::Conflict(conflicts)).into());
-        }
-        conflicts.items.push(path);
-    }
-    // Some conflicts between renamed directories have no path.
-    let exit = git.exit().await?;
-    match exit.code {
-        Some(0) => {}
-        Some(1) => return Ok(Answer::Merge(MergeResult::Conflict(conflicts)).into()),
-        _ => return Err(git.failure(&exit).into()),
+impl Merge {
+    pub(super) async fn new(
+        context: QueryContext<'_>,
+        mut reader: ObjectReader,
+        base: &Resolved,
+        head: &Resolved,
+        method: MergeMethod,
+    ) -> Result<Self, Stop> {
+        let base = revisions::root(context, &mut reader, base).await?;
+        let head = revisions::commit(context, &mut reader, head).await?;
+        reader.finish().await?;
+        Ok(Self { base, head, method })
     }
 
-    let parents = match method {
-        MergeMethod::Merge => &sides[..],
-        MergeMethod::Squash if tree == base_tree => {
-            return Ok(Answer::Merge(MergeResult::UpToDate).into());
-        }
-        MergeMethod::Squash => &sides[..1],
-    };
-
-    if has_attributes {
-        let objects = attributes::Objects { context, directory: Some(scratch.path()) };
-        clean_clone::check_merge(objects, budget, &sides[0], &sides[1], &tree).await?;
+    pub(super) async fn commit(
+        self,
+        context: QueryContext<'_>,
+        budget: &mut Budget,
+        resolution: &Resolution,
+        commit: &NewCommit,
+    ) -> Result<Answered, Stop> {
+        let up_to_date = || Ok(Answer::Merge(MergeResult::UpToDate).into());
+        let Some(prepared) = self.prepare(context, budget).await? else { return up_to_date() };
+        let workspace = &prepared.workspace;
+        let work = async {
+            let Some(merged) = self.merge(&prepared, budget, resolution).await? else {
+                return up_to_date();
+            };
+            if let Some(Paged { items, has_more }) = merged.conflicts {
+                let items = items.into_iter().map(|conflict| conflict.path).collect();
+                return Ok(Answer::Merge(MergeResult::Conflict(Paged { items, has_more })).into());
+            }
+            let mut parents = vec![self.base.commit.clone()];
+            parents.extend((self.method == MergeMethod::Merge).then(|| self.head.clone()));
+            let (commit, data) = workspace.commit(budget, commit, merged.tree, parents).await?;
+            Ok(Answered { answer: Answer::Merge(MergeResult::Merged(commit)), data })
+        };
+        workspace.limit(work).await
     }
 
-    // The push checks the commit, with the fleet's severities.
-    let mut git = start(context, scratch, "hash-object -t commit -w --literally --stdin", &[])?;
-    git.write(&commit.encode(&tree, parents)).await?;
-    git.close_input();
-    let id = git.text(b'\n').await?;
-    git.finish().await?;
+    pub(super) async fn preview(
+        self,
+        context: QueryContext<'_>,
+        budget: &mut Budget,
+        resolution: &Resolution,
+    ) -> Result<MergePreview, Stop> {
+        let base = self.base.commit.clone();
+        let head = self.head.clone();
+        let mut preview = MergePreview { base, head, changes: None, conflicts: None };
+        let Some(prepared) = self.prepare(context, budget).await? else { return Ok(preview) };
+        let workspace = &prepared.workspace;
+        let merged = workspace.limit(self.merge(&prepared, budget, resolution)).await?;
+        let Some(Merged { tree, conflicts }) = merged else { return Ok(preview) };
 
-    let blocks = pack(context, budget, scratch, &id, parents).await?;
-    let commit = commit.clone().into_commit(id, tree, parents.to_vec());
-    budget.add(&commit)?;
-    let answer = Answer::Merge(MergeResult::Merged(Box::new(commit)));
-    Ok(Answered { answer, data: stream::iter(blocks).map(Ok).boxed() })
-}
-
-/// Packs what the parents do not reach. The scratch directory may have less: git does not write an
-/// object that this replica has, although no ref reaches it and other replicas may lack it.
-/// The head of a squash is no parent, so its files are packed, and it may vanish before the push.
-async fn pack(
-    context: QueryContext<'_>,
-    budget: &mut Budget,
-    scratch: &Scratch,
-    id: &str,
-    parents: &[String],
-) -> Result<Vec<Bytes>, Stop> {
-    // A sparse walk would pack all files of a moved directory. Git would reuse stored bytes without
-    // checking them, so damage would fail the push instead of this read, which can fail over.
-    // Without a search for deltas, the output reaches its limit before git has read everything.
-    let options = "pack-objects --revs --stdout --quiet --no-sparse --no-reuse-object --window=0 \
-        --no-use-bitmap-index --threads=1";
-    let mut git = start(context, scratch, options, &[])?;
-    git.write(format!("{id}\n^{}\n", parents.join("\n^")).as_bytes()).await?;
-    git.close_input();
-
-    let mut blocks = Vec::new();
-    let mut size = 0;
-    loop {
-        let block = git.block().await?;
-        if block.is_empty() {
-            return Ok(blocks);
+        let context = workspace.context();
+        let old = Some(self.base.tree.as_str());
+        preview.changes = Some(changes::between(context, budget, old, &tree, FIRST_FILES).await?);
+        preview.conflicts = conflicts;
+        if let Some(conflicts) = &mut preview.conflicts {
+            conflicts::read_sides(context, budget, &mut conflicts.items).await?;
         }
-        size += block.len();
-        if size > MAX_PACK_BYTES {
-            return Err(TOO_LARGE);
-        }
-        budget.add_data(block.len())?;
-        blocks.push(Bytes::from(block));
+        Ok(preview)
     }
-}
 
-/// Reserves space for the growing directory, and returns when it may not grow further.
-async fn watch_size(directory: &Path, mut space: Reservation) -> Stop {
-    let mut recorded = ByteSize::ZERO;
-    loop {
-        tokio::time::sleep(MEASURE_INTERVAL).await;
-        let directory = directory.to_owned();
-        let size = disk::blocking(move || Ok(disk::usage(&directory))).await.unwrap_or(recorded);
-        if size > MAX_SCRATCH_BYTES {
-            return TOO_LARGE;
+    /// Returns `None` if the base contains the head.
+    async fn prepare<'a>(
+        &self,
+        context: QueryContext<'a>,
+        budget: &mut Budget,
+    ) -> Result<Option<Prepared<'a>>, Stop> {
+        if history::merge_base(context, &self.base.commit, &self.head).await? == self.head {
+            return Ok(None);
         }
-        if let Err(error) = space.reserve_and_record(size.saturating_sub(recorded)) {
-            return no_space(&error).into();
-        }
-        recorded = recorded.max(size);
+        let attributes =
+            attributes::of_merge(context, budget, &self.base.commit, &self.head).await?;
+        let has_attributes = attributes.is_some();
+        let workspace = Workspace::create(context, attributes.unwrap_or_default()).await?;
+        Ok(Some(Prepared { workspace, has_attributes }))
     }
-}
 
-fn no_space(error: &RpcError) -> QueryError {
-    tracing::debug!(%error, "cannot reserve space for a merge");
-    QueryError::new(FailureKind::Overloaded, "the fileserver has no space for a merge; try again")
-}
+    /// Returns `None` for a squash that changes nothing.
+    async fn merge(
+        &self,
+        Prepared { workspace, has_attributes }: &Prepared<'_>,
+        budget: &mut Budget,
+        resolution: &Resolution,
+    ) -> Result<Option<Merged>, Stop> {
+        let base = &self.base.commit;
+        let options = "merge-tree --write-tree -z --messages --end-of-options";
+        let mut git = workspace.start(options, &[base, &self.head])?;
+        let mut tree = git.text(0).await?;
+        let mut conflicts = conflicts::read(git, budget).await?;
+        if !resolution.files.is_empty() {
+            conflicts = conflicts::unresolved(conflicts, resolution)?;
+            tree = conflicts::resolve(workspace, &tree, resolution).await?;
+        }
+        if conflicts.is_some() {
+            return Ok(Some(Merged { tree, conflicts }));
+        }
 
-/// Starts a git that writes objects to `scratch`, and also reads those of the replica.
-fn start(
-    context: QueryContext<'_>,
-    scratch: &Scratch,
-    options: &str,
-    commits: &[String],
-) -> Result<Process, QueryError> {
-    let repository = std::path::absolute(context.repository)
-        .map_err(|error| interrupted(format!("cannot locate the replica: {error}")))?;
-    let mut arguments: Vec<OsString> =
-        vec![repository.into(), "-C".into(), scratch.work_tree().into()];
-    arguments.extend(options.split(' ').map(OsString::from));
-    arguments.extend(commits.iter().map(OsString::from));
-    let command = context
-        .command("-c core.fsync=none --work-tree=. --git-dir", arguments)
-        .env("GIT_OBJECT_DIRECTORY", scratch.path().into());
-    Process::start(context, command)
+        if self.method == MergeMethod::Squash && tree == self.base.tree {
+            return Ok(None);
+        }
+        if *has_attributes {
+            let head = Some(self.head.as_str());
+            let written = &resolution.objects.blobs;
+            clean_clone::check_result(workspace.context(), budget, base, head, &tree, written)
+                .await?;
+        }
+        Ok(Some(Merged { tree, conflicts: None }))
+    }
 }

@@ -14,6 +14,7 @@ use trued_git::{GitCommand, GitOutput, RunningGit, unusable_content};
 use trued_model::humanize::error_chain;
 use trued_model::wire::read::{FailureKind, Frame};
 
+use super::budget::Budget;
 use super::{QueryContext, QueryError};
 
 /// How long git may take to exit after its last output.
@@ -121,7 +122,7 @@ impl Process {
     }
 
     /// Returns the next block of output. Git has succeeded if the block is not full.
-    pub(super) async fn block(&mut self) -> Result<Vec<u8>, QueryError> {
+    async fn block(&mut self) -> Result<Vec<u8>, QueryError> {
         let mut block = Vec::with_capacity(Frame::FULL_PAYLOAD);
         while block.len() < Frame::FULL_PAYLOAD {
             let room = Frame::FULL_PAYLOAD - block.len();
@@ -132,6 +133,28 @@ impl Process {
             }
         }
         Ok(block)
+    }
+
+    /// Buffers the output, or returns `None` if it exceeds `max_len` bytes.
+    pub(super) async fn buffer(
+        mut self,
+        budget: &mut Budget,
+        max_len: usize,
+    ) -> Result<Option<Vec<Bytes>>, QueryError> {
+        let mut blocks = Vec::new();
+        let mut len = 0;
+        loop {
+            let block = self.block().await?;
+            if block.is_empty() {
+                return Ok(Some(blocks));
+            }
+            len += block.len();
+            if len > max_len {
+                return Ok(None);
+            }
+            budget.add_data(block.len())?;
+            blocks.push(Bytes::from(block));
+        }
     }
 
     /// Streams the output, whose first block is read before this returns.
@@ -159,15 +182,25 @@ impl Process {
     /// unreadable objects in the same way, apart from a message, so any error message fails.
     pub(super) async fn finish_negative(&mut self) -> Result<(), QueryError> {
         let exit = self.exit().await?;
+        self.check_negative(&exit)
+    }
+
+    /// Like [`Self::finish_negative`], once git has exited.
+    pub(super) fn check_negative(&self, exit: &GitOutput) -> Result<(), QueryError> {
         let is_error = |line: &str| line.starts_with("error:") || line.starts_with("fatal:");
         if matches!(exit.code, Some(0 | 1)) && !exit.stderr.lines().any(is_error) {
             return Ok(());
         }
-        Err(self.failure(&exit))
+        Err(self.failure(exit))
     }
 
-    /// Closes git's input and waits for it to exit.
+    /// Closes git's input, discards its output and waits for it to exit.
     pub(super) async fn exit(&mut self) -> Result<GitOutput, QueryError> {
+        self.close_input();
+        // A git that writes nothing may still have all its work to do, within the caller's time.
+        while let len @ 1.. = self.available().await?.len() {
+            self.stdout.consume(len);
+        }
         let git = self.git.take().ok_or_else(|| interrupted("git has already exited"))?;
         let cancel = CancellationToken::new();
         let exit = git.finish(EXIT_TIMEOUT, &cancel).await;
@@ -177,13 +210,12 @@ impl Process {
     pub(super) fn failure(&self, exit: &GitOutput) -> QueryError {
         if let Some(reason) = unusable_content(&exit.stderr) {
             let reason = format!("git cannot process this content: {reason}");
-            return QueryError::new(FailureKind::InvalidRequest, reason);
+            return QueryError::refused(reason);
         }
         match &self.memory_limit {
-            Some(limit) if exit.failed_to_allocate() => QueryError::new(
-                FailureKind::InvalidRequest,
-                format!("the request needs more memory than its share of {limit}"),
-            ),
+            Some(limit) if exit.failed_to_allocate() => QueryError::refused(format!(
+                "the request needs more memory than its share of {limit}"
+            )),
             _ if exit.ran_out_of_resources()
                 || exit.hit_disk_full()
                 || exit.hit_read_only_disk() =>

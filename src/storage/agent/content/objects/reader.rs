@@ -45,13 +45,8 @@ pub(super) struct ObjectReader {
 
 impl ObjectReader {
     pub(super) fn start(context: QueryContext<'_>) -> Result<Self, QueryError> {
-        let process = Process::start(context, context.command("cat-file", ["--batch-command"]))?;
-        Ok(Self::new(process, context.format))
-    }
-
-    /// `process` runs `cat-file --batch-command`.
-    pub(super) const fn new(process: Process, format: ObjectFormat) -> Self {
-        Self { process, format, parsed_bytes: 0 }
+        let process = context.start("cat-file --batch-command", &[])?;
+        Ok(Self { process, format: context.format, parsed_bytes: 0 })
     }
 
     pub(super) async fn finish(mut self) -> Result<(), QueryError> {

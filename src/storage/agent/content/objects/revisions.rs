@@ -75,6 +75,15 @@ pub(super) async fn commit(
     if found.kind == Kind::Commit { Ok(found.id) } else { Err(NOT_FOUND) }
 }
 
+pub(super) async fn optional_commit(
+    context: QueryContext<'_>,
+    reader: &mut ObjectReader,
+    name: Option<&Resolved>,
+) -> Result<Option<String>, Stop> {
+    let Some(name) = name else { return Ok(None) };
+    commit(context, reader, name).await.map(Some)
+}
+
 pub(super) async fn root(
     context: QueryContext<'_>,
     reader: &mut ObjectReader,

@@ -8,7 +8,6 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use trued_model::wire::content::TreePath;
-use trued_model::wire::read::FailureKind;
 use trued_runtime::blocking;
 
 use super::process::interrupted;
@@ -24,7 +23,7 @@ pub(super) type AttributeFiles = Vec<(TreePath, Vec<u8>)>;
 pub(super) enum Contents {
     WorkTree(AttributeFiles),
     /// A work tree, in an object directory that has the replica as an alternate.
-    Merge(AttributeFiles),
+    Workspace(AttributeFiles),
     /// A bare repository that has the replica's objects and no refs.
     WithoutRefs,
 }
@@ -74,5 +73,5 @@ impl Drop for Scratch {
 }
 
 pub(super) fn invalid_path() -> QueryError {
-    QueryError::new(FailureKind::InvalidRequest, "a commit has a path that cannot be checked out")
+    QueryError::refused("a commit has a path that cannot be checked out")
 }

@@ -262,6 +262,7 @@ impl Replica {
             hidden_refs: &hidden_refs,
             store: &self.store,
             account: &account,
+            object_directory: None,
         };
         answer(context, &query).await
     }

@@ -159,6 +159,7 @@ async fn compute(
                 hidden_refs: &refs.hidden,
                 store: &refs.store,
                 account,
+                object_directory: None,
             };
             return objects::answer(context, &query).await;
         }
@@ -185,7 +186,7 @@ fn is_expensive(query: &ObjectQuery<Resolved>) -> bool {
             | ObjectQuery::Directories { .. }
             | ObjectQuery::Tree { recursive: false, .. }
             | ObjectQuery::Commit { files: None, .. }
-    );
+    ) || matches!(query, ObjectQuery::Entries { paths } if paths.len() == 1);
     let walks =
         |name: &Resolved| !name.steps.is_empty() || matches!(name.start, Start::Abbreviation(_));
     !reads_few_objects || has_name(query, walks)

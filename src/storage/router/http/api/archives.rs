@@ -62,7 +62,8 @@ async fn show(context: Context, kind: &'static Kind) -> Result<Reply, ContentErr
 
     let stem = stem(context.session.name());
     let query = ObjectQuery::Archive { commit: name, format: kind.format, stem: stem.clone() };
-    let (Answer::Archive { commit }, data) = context.open(ContentQuery::Objects(query)).await?
+    let (Answer::Archive { commit, may_vary }, data) =
+        context.open(ContentQuery::Objects(query)).await?
     else {
         return Err(unexpected_answer());
     };
@@ -70,6 +71,9 @@ async fn show(context: Context, kind: &'static Kind) -> Result<Reply, ContentErr
     let disposition = format!("attachment; filename=\"{stem}-{commit:.7}.{extension}\"");
     let archive = reply::streamed(kind.content_type, None, data);
     let archive = reply::with_header(archive, header::CONTENT_DISPOSITION, &disposition);
+    if may_vary {
+        return Ok(archive);
+    }
     // Weak, because versions of git compress differently.
     Ok(reply::conditional(&context.request, &format!("W/\"{commit}.{extension}\""), archive))
 }

@@ -24,7 +24,7 @@ pub(super) fn fill(
     let objects = std::path::absolute(repository.join("objects"))?;
     match contents {
         Contents::WorkTree(files) => check_out(&directory.join(WORK_TREE), files),
-        Contents::Merge(files) => {
+        Contents::Workspace(files) => {
             check_out(&directory.join(WORK_TREE), files)?;
             add_alternate(directory, objects)
         }

@@ -1,6 +1,6 @@
 //! A damaged replica fails a query. It never answers that something does not exist.
 
-use trued_model::wire::content::ArchiveFormat;
+use trued_model::wire::content::{ArchiveFormat, Search};
 
 use super::*;
 
@@ -33,6 +33,20 @@ async fn only_an_id_from_the_client_may_be_absent() {
         let format = ArchiveFormat::Zip;
         let archive = ObjectQuery::Archive { commit: name(), format, stem: "a".into() };
         assert_damaged(&replica, archive).await;
+        assert_damaged(&replica, ObjectQuery::Diff { base: None, head: name() }).await;
+        let search = Search {
+            pattern: "a".into(),
+            is_fixed: true,
+            ignores_case: false,
+            included: Vec::new(),
+            excluded: Vec::new(),
+            context: 0,
+            max_matches: 1,
+        };
+        assert_damaged(&replica, ObjectQuery::Grep { commit: name(), search }).await;
+        let ObjectQuery::Merge { commit, .. } = replica.merge_query(&id, &id) else { panic!() };
+        let patch = "--- a/x\n+++ b/x\n@@ -1 +1 @@\n-a\n+b\n".into();
+        assert_damaged(&replica, ObjectQuery::Apply { parent: Some(name()), patch, commit }).await;
     }
 }
 
