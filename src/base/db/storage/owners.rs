@@ -113,6 +113,15 @@ pub async fn fastest_growing(db: &Database, limit: i64) -> Result<Vec<(String, B
     db.read(sql).bind(limit).fetch_all().await
 }
 
+/// Returns what a storage limit counts for an owner: Git and LFS, also of removed repositories.
+pub async fn usage(db: &Database, owner: &str) -> Result<ByteSize> {
+    let sql = r"/* owners::usage */
+        SELECT bytes
+          FROM owner_usage
+         WHERE owner = $1";
+    Ok(db.read(sql).bind(owner).optional_scalar().await?.unwrap_or(ByteSize::ZERO))
+}
+
 /// Returns the first 100 owners whose growth a storage limit refuses.
 pub async fn refused(db: &Database) -> Result<Vec<String>> {
     db.read(

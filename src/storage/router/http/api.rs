@@ -146,7 +146,7 @@ async fn serve(
             repositories::create(frontend, caller, route, &name, request, body).await
         }
         Action::ListRepositories => repositories::list(frontend, caller, name, &request).await,
-        Action::ShowOwner => users::show_owner(&name, &request, &caller.connection),
+        Action::ShowOwner => users::show_owner(frontend, caller, &name, &request).await,
         Action::ShowUser => users::show_user(frontend, caller, &request).await,
         Action::ShowRoot => users::show_root(&request, &caller.connection),
         Action::ShowDocument => Ok(openapi::show(&route_table::DOCUMENT)),

@@ -12,7 +12,9 @@ use std::time::Duration;
 use futures::future::try_join_all;
 use trued_db::Database;
 use trued_db::access::secrets::{self, Secret};
+use trued_db::storage::owners;
 use trued_db::storage::repositories::{self, RepositorySummary};
+use trued_model::ByteSize;
 use trued_model::fleet::is_repository_name;
 use trued_model::permissions::matches_glob;
 use trued_model::request_counts::RequestOutcome;
@@ -118,15 +120,49 @@ impl RepositoryLister {
         self.record(result, credentials, address, "")
     }
 
+    /// Returns what an owner stores, if the client is an admin of the owner's repositories.
+    pub async fn usage(
+        &self,
+        owner: &str,
+        credentials: &ClientCredentials,
+        address: IpAddr,
+    ) -> Result<Option<ByteSize>, ContentError> {
+        let result = self.authorize_and_measure(owner, credentials, address).await;
+        self.record(result, Some(credentials), address, owner)
+    }
+
+    async fn authorize_and_measure(
+        &self,
+        owner: &str,
+        credentials: &ClientCredentials,
+        address: IpAddr,
+    ) -> Result<Option<ByteSize>, ContentError> {
+        let _permit = self.begin_authorization(address)?;
+        if owner.contains('/') || !is_repository_name(&format!("{owner}/-")) {
+            return Ok(None);
+        }
+        // Only a wildcard matches this character, and it then matches any name.
+        let target = AuthTarget { name: &format!("{owner}/*"), id: None };
+        match self.authorizer.authorize(Access::Admin, target, Some(credentials), address).await {
+            AuthDecision::Allowed(_) => Ok(Some(owners::usage(&self.database, owner).await?)),
+            AuthDecision::Unavailable => Err(authorizer_unavailable()),
+            AuthDecision::Hidden | AuthDecision::ReadOnly | AuthDecision::Unauthenticated => {
+                Ok(None)
+            }
+        }
+    }
+
+    fn begin_authorization(&self, address: IpAddr) -> Result<impl Send, ContentError> {
+        let permit = self.limits.begin_authorization(address);
+        permit.map_err(|reached| ContentError::Overloaded(reached.to_string()))
+    }
+
     async fn identify(
         &self,
         credentials: &ClientCredentials,
         address: IpAddr,
     ) -> Result<String, ContentError> {
-        let _permit = self
-            .limits
-            .begin_authorization(address)
-            .map_err(|reached| ContentError::Overloaded(reached.to_string()))?;
+        let _permit = self.begin_authorization(address)?;
         match self.authorizer.identify(credentials, address).await {
             AuthDecision::Allowed(allowance) => Ok(allowance.user),
             AuthDecision::Hidden | AuthDecision::ReadOnly => {
@@ -134,9 +170,7 @@ impl RepositoryLister {
                 Err(GitError::Forbidden(message.to_owned()).into())
             }
             AuthDecision::Unauthenticated => Err(GitError::Unauthenticated.into()),
-            AuthDecision::Unavailable => Err(ContentError::Unavailable(
-                "the authorization service is unavailable".to_owned(),
-            )),
+            AuthDecision::Unavailable => Err(authorizer_unavailable()),
         }
     }
 
@@ -167,10 +201,7 @@ impl RepositoryLister {
         request: &ListRequest,
     ) -> Result<RepositoryList, ContentError> {
         // The whole request is authorization, and its user need not be known.
-        let _permit = self
-            .limits
-            .begin_authorization(request.address)
-            .map_err(|reached| ContentError::Overloaded(reached.to_string()))?;
+        let _permit = self.begin_authorization(request.address)?;
         let probe = format!("{}/-", request.owner);
         if !is_repository_name(&probe) {
             return Err(GitError::NotFound.into());
@@ -270,11 +301,13 @@ impl RepositoryLister {
             AuthDecision::Allowed(_) => Ok(true),
             AuthDecision::Hidden | AuthDecision::ReadOnly => Ok(false),
             AuthDecision::Unauthenticated => Err(GitError::Unauthenticated.into()),
-            AuthDecision::Unavailable => Err(ContentError::Unavailable(
-                "the authorization service is unavailable".to_owned(),
-            )),
+            AuthDecision::Unavailable => Err(authorizer_unavailable()),
         }
     }
+}
+
+fn authorizer_unavailable() -> ContentError {
+    ContentError::Unavailable("the authorization service is unavailable".to_owned())
 }
 
 /// Returns a bound just above `name`. No name contains a control character.

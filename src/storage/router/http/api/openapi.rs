@@ -60,8 +60,12 @@ fn operation(route: &Route, schemas: &mut Schemas) -> Value {
         let content = json!({ "application/json": { "schema": describe(schemas) } });
         operation["requestBody"] = json!({ "required": true, "content": content });
     }
-    if matches!(route.action, Action::ShowRoot | Action::ShowOwner | Action::ShowDocument) {
-        operation["security"] = json!([]);
+    match route.action {
+        Action::ShowRoot | Action::ShowDocument => operation["security"] = json!([]),
+        Action::ShowOwner => {
+            operation["security"] = json!([{}, { "token": [] }, { "password": [] }]);
+        }
+        _ => {}
     }
     operation
 }

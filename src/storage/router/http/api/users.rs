@@ -1,6 +1,6 @@
 //! Routes with which clients start: the API root, the authenticated user and owners.
 //!
-//! There are no accounts, so everything about a user or an owner derives from its name.
+//! There are no accounts, so nearly everything about a user or an owner derives from its name.
 
 use axum::http::Method;
 use serde::Serialize;
@@ -30,7 +30,7 @@ pub(super) fn routes() -> Vec<Route> {
             .named("get_user", "Get the authenticated user")
             .returns::<UserJson>(200),
         Route::new(Method::GET, "/orgs/{owner}", Action::ShowOwner)
-            .named("get_owner", "Get the URLs for an owner, whether or not it has repositories")
+            .named("get_owner", "Get the URLs and the disk usage of an owner")
             .returns::<OrganizationJson>(200),
     ]
 }
@@ -79,6 +79,9 @@ struct UserJson {
 struct OrganizationJson {
     #[serde(flatten)]
     owner: OwnerJson,
+    /// In KiB, as a storage limit counts it. Only for an admin of the owner's repositories.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    disk_usage: Option<u64>,
     #[serde(flatten)]
     placeholders: OrganizationPlaceholders,
 }
@@ -98,13 +101,20 @@ pub(super) async fn show_user(
     reply::json(request, &caller.connection, &UserJson { owner, placeholders }, None)
 }
 
-/// Repeats the name and looks nothing up, so it needs no credentials.
-pub(super) fn show_owner(
+/// For anyone but an admin of the owner, this repeats the name and needs no credentials.
+pub(super) async fn show_owner(
+    frontend: &HttpFrontend,
+    caller: Caller,
     name: &str,
     request: &ApiRequest,
-    connection: &Account,
 ) -> Result<Reply, ContentError> {
+    let usage = match &caller.credentials {
+        Some(credentials) => frontend.lister.usage(name, credentials, caller.address).await?,
+        None => None,
+    };
+    let disk_usage = usage.map(|bytes| bytes.as_u64().div_ceil(1024));
     let owner = OwnerJson::new(&request.base_url, name);
     let placeholders = OrganizationPlaceholders(owner.url.clone());
-    reply::json(request, connection, &OrganizationJson { owner, placeholders }, None)
+    let organization = OrganizationJson { owner, disk_usage, placeholders };
+    reply::json(request, &caller.connection, &organization, None)
 }
