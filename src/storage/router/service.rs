@@ -38,9 +38,9 @@ use error::Rejection;
 
 pub(crate) use backend::Backend;
 pub use content::{
-    CommitRequest, Committed, ContentCall, ContentError, ContentSession, EditAction, ExpectedFile,
-    FileEdit, ForkedRefs, MAX_BODY_BYTES, MAX_EDITS, NO_REPLY_ADDRESS, NewFork, NewRepository,
-    RepositoryInfo,
+    Ancestry, CommitChanges, CommitRequest, Committed, ContentCall, ContentError, ContentSession,
+    EditAction, ExpectedFile, FileEdit, ForkedRefs, MAX_BODY_BYTES, MergeRequest, NO_REPLY_ADDRESS,
+    NewFork, NewRepository, RepositoryInfo, Source,
 };
 pub use error::GitError;
 pub use lfs::{LfsCall, LfsRequest};

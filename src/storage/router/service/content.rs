@@ -9,8 +9,10 @@ mod default_branch;
 mod error;
 mod forks;
 mod lfs;
+mod merge;
 mod refs;
 mod repository;
+mod sources;
 mod tree_edit;
 mod validate;
 
@@ -36,12 +38,12 @@ use super::read::ReadGuard;
 use super::{Backend, GitError, GitResponse};
 use crate::authorize::{Access, AuthTarget};
 
-pub use commit::{CommitRequest, Committed};
+pub use commit::{CommitChanges, CommitRequest, Committed};
 pub use error::ContentError;
-pub use forks::{ForkedRefs, NewFork};
+pub use forks::{Ancestry, ForkedRefs, NewFork};
+pub use merge::MergeRequest;
 pub use repository::{NO_REPLY_ADDRESS, NewRepository, RepositoryInfo};
-pub use tree_edit::{EditAction, ExpectedFile, FileEdit};
-pub use validate::MAX_EDITS;
+pub use tree_edit::{EditAction, ExpectedFile, FileEdit, Source};
 
 /// Maximum size of a request body.
 pub const MAX_BODY_BYTES: usize = 48 << 20;

@@ -9,16 +9,16 @@ use trued_model::wire::content::{
 use utoipa::ToSchema;
 
 use super::context::Context;
-use super::dates;
 use super::errors::unexpected_answer;
 use super::links::{Link, ObjectLink, split_name};
 use super::objects::path_base64;
 use super::placeholders::{
     CommitPlaceholders, ComparisonPlaceholders, GitCommitPlaceholders, ParentPlaceholders,
 };
-use super::reply::{self, Reply};
+use super::reply::{self, DIFF_TYPE, Reply};
 use super::request::{ApiRequest, DEFAULT_PAGE_SIZE, MAX_COUNTED, Media, Rest, asks_for_count};
 use super::routes::{Payload, Route};
+use super::{dates, inputs};
 use crate::service::ContentError;
 
 const SHA_TYPE: &str = "application/vnd.github.sha; charset=utf-8";
@@ -38,11 +38,13 @@ pub(super) fn routes() -> Vec<Route> {
             .named("get_commit", "Get a commit and its changes")
             .query(&["page", "per_page"])
             .returns::<CommitJson>(200)
-            .responds(200, Payload::Bytes(SHA_TYPE)),
+            .responds(200, Payload::Bytes(SHA_TYPE))
+            .serves_diff(),
         Route::read("/compare/{basehead}", compare)
             .named("compare", "Compare two revisions, given as BASE...HEAD")
             .query(&["page", "per_page"])
-            .returns::<ComparisonJson>(200),
+            .returns::<ComparisonJson>(200)
+            .serves_diff(),
     ]
 }
 
@@ -152,7 +154,7 @@ struct LineCounts {
 }
 
 #[derive(Serialize, ToSchema)]
-struct ChangedFile {
+pub(super) struct FileDiff {
     sha: String,
     filename: String,
     /// The exact path, if it is not UTF-8.
@@ -163,12 +165,6 @@ struct ChangedFile {
     additions: u64,
     deletions: u64,
     changes: u64,
-    /// For a removed file, at the commit before the change.
-    contents_url: Link,
-    /// The same as `contents_url`.
-    blob_url: Link,
-    /// Serves the bytes, and needs the same credentials.
-    raw_url: Link,
     /// Absent for a binary file, and beyond the size limits.
     #[serde(skip_serializing_if = "Option::is_none")]
     patch: Option<String>,
@@ -178,9 +174,8 @@ struct ChangedFile {
     previous_filename_base64: Option<String>,
 }
 
-impl ChangedFile {
-    /// `old` and `new` are the commits before and after the change.
-    fn new(repository: &Link, old: &str, new: &str, change: FileChange) -> Self {
+impl From<FileChange> for FileDiff {
+    fn from(change: FileChange) -> Self {
         let (status, previous) = match &change.status {
             ChangeStatus::Added => ("added", None),
             ChangeStatus::Removed => ("removed", None),
@@ -188,9 +183,6 @@ impl ChangedFile {
             ChangeStatus::TypeChanged => ("changed", None),
             ChangeStatus::Renamed(previous) => ("renamed", Some(previous)),
         };
-        let commit = if change.status == ChangeStatus::Removed { old } else { new };
-        let url = repository.join("contents", &change.path.0);
-        let contents_url = url.clone().with_query(Some(format!("ref={commit}").into()));
         Self {
             filename: change.path.to_string(),
             filename_base64: path_base64(&change.path),
@@ -198,13 +190,37 @@ impl ChangedFile {
             additions: change.additions,
             deletions: change.deletions,
             changes: change.additions + change.deletions,
-            blob_url: contents_url.clone(),
-            contents_url,
-            raw_url: url.with_query(Some(format!("ref={commit}&raw=1").into())),
             previous_filename: previous.map(ToString::to_string),
             previous_filename_base64: previous.and_then(path_base64),
             sha: change.id,
             patch: change.patch,
+        }
+    }
+}
+
+#[derive(Serialize, ToSchema)]
+struct ChangedFile {
+    #[serde(flatten)]
+    diff: FileDiff,
+    /// For a removed file, at the commit before the change.
+    contents_url: Link,
+    /// The same as `contents_url`.
+    blob_url: Link,
+    /// Serves the bytes, and needs the same credentials.
+    raw_url: Link,
+}
+
+impl ChangedFile {
+    /// `old` and `new` are the commits before and after the change.
+    fn new(repository: &Link, old: &str, new: &str, change: FileChange) -> Self {
+        let commit = if change.status == ChangeStatus::Removed { old } else { new };
+        let url = repository.join("contents", &change.path.0);
+        let contents_url = url.clone().with_query(Some(format!("ref={commit}").into()));
+        Self {
+            diff: change.into(),
+            blob_url: contents_url.clone(),
+            contents_url,
+            raw_url: url.with_query(Some(format!("ref={commit}&raw=1").into())),
         }
     }
 
@@ -277,6 +293,9 @@ async fn show(context: Context) -> Result<Reply, ContentError> {
         let text = reply::buffered(StatusCode::OK, SHA_TYPE, id.into());
         return Ok(reply::conditional(request, &etag, text));
     }
+    if request.media() == Media::Diff {
+        return diff(&context, None, context.argument()).await;
+    }
 
     let page = request.page(FILES_PER_PAGE)?;
     let query = ObjectQuery::Commit { commit: context.argument(), files: Some(page) };
@@ -294,20 +313,19 @@ async fn show(context: Context) -> Result<Reply, ContentError> {
     context.json_page(&described, page, Rest::new(has_more, Some(file_count)))
 }
 
-/// Resolves `.`, `..` and repeated slashes, as git does in a pathspec.
-fn normalize(path: &[u8]) -> Result<GitBytes, ContentError> {
-    let outside = || ContentError::Invalid("path is outside the repository".to_owned());
-    let mut components: Vec<&[u8]> = Vec::new();
-    for component in path.split(|byte| *byte == b'/') {
-        match component {
-            b"" | b"." => {}
-            b".." => {
-                components.pop().ok_or_else(outside)?;
-            }
-            _ => components.push(component),
-        }
-    }
-    Ok(GitBytes(components.join(&b'/')))
+async fn diff(
+    context: &Context,
+    base: Option<ObjectName>,
+    head: ObjectName,
+) -> Result<Reply, ContentError> {
+    let query = ContentQuery::Objects(ObjectQuery::Diff { base, head });
+    let (Answer::Diff { base, head, size }, data) = context.open(query).await? else {
+        return Err(unexpected_answer());
+    };
+    // Weak, because git's abbreviations of IDs grow with the repository.
+    let etag = format!("W/\"{}-{head}.diff\"", base.unwrap_or_default());
+    let text = reply::streamed(DIFF_TYPE, Some(size.as_u64()), data);
+    Ok(reply::conditional(&context.request, &etag, text))
 }
 
 pub(super) fn history_filter(request: &ApiRequest) -> Result<HistoryFilter, ContentError> {
@@ -315,7 +333,7 @@ pub(super) fn history_filter(request: &ApiRequest) -> Result<HistoryFilter, Cont
         request.text(name).map(|text| dates::parse(name, &text).map(|(time, _)| time)).transpose()
     };
     Ok(HistoryFilter {
-        path: normalize(&request.bytes("path").unwrap_or_default())?,
+        path: inputs::path(request.bytes("path").unwrap_or_default())?,
         since: time("since")?,
         until: time("until")?,
         author: request.text("author"),
@@ -393,6 +411,9 @@ async fn compare(context: Context) -> Result<Reply, ContentError> {
     if base.0.contains(&b':') || head.0.contains(&b':') {
         let message = "comparisons across repositories are not supported: push the branch here";
         return Err(ContentError::NotFound(message.to_owned()));
+    }
+    if request.media() == Media::Diff {
+        return diff(&context, Some(base), head).await;
     }
     let page = request.page(COMPARED_COMMITS_PER_PAGE)?;
     let query = ContentQuery::Objects(ObjectQuery::Compare { base, head, page });

@@ -18,7 +18,7 @@ use utoipa::ToSchema;
 use super::context::{Context, collect};
 use super::errors::unexpected_answer;
 use super::links::{Link, escape};
-use super::objects::{object_url, path_base64, raw};
+use super::objects::{object_url, path_base64, raw, raw_media};
 use super::placeholders::UNKNOWN_URL;
 use super::reply::{BINARY_TYPE, RAW_TYPE, Reply};
 use super::request::{ApiRequest, Media, WHOLE_LIST, counting_range, cut_page};
@@ -120,7 +120,7 @@ impl<'a> Revision<'a> {
         let own = url.clone().with_query(self.query.clone());
         let git = object_url(self.repository, &entry);
         let html = git.as_ref().unwrap_or(&own).clone();
-        let is_blob = !matches!(entry.mode, FileMode::Directory | FileMode::Submodule);
+        let is_blob = entry.mode.is_blob();
         ContentJson {
             kind: match entry.mode {
                 FileMode::File | FileMode::Executable => "file",
@@ -161,16 +161,13 @@ fn trim_slashes(path: &[u8]) -> TreePath {
     GitBytes(path.strip_suffix(b"/").unwrap_or(path).to_vec())
 }
 
-/// Returns the content type, if the client wants a file's bytes instead of JSON.
-fn raw_type(request: &ApiRequest) -> Option<&'static str> {
-    if request.has("raw") {
-        return Some(BINARY_TYPE);
-    }
-    (request.media() == Media::Raw).then_some(RAW_TYPE)
+/// Whether the client wants a file's bytes instead of JSON.
+fn wants_bytes(request: &ApiRequest) -> bool {
+    request.has("raw") || request.media() == Media::Raw
 }
 
 fn max_size(request: &ApiRequest) -> ByteSize {
-    if raw_type(request).is_some() { ByteSize::from_i64(i64::MAX) } else { MAX_INLINE_SIZE }
+    if wants_bytes(request) { ByteSize::from_i64(i64::MAX) } else { MAX_INLINE_SIZE }
 }
 
 async fn show(context: Context) -> Result<Reply, ContentError> {
@@ -203,13 +200,7 @@ async fn show_readme(context: Context) -> Result<Reply, ContentError> {
         directory: trim_slashes(&request.argument),
         max_size: max_size(request),
     };
-    let (mut answer, data) = context.open(ContentQuery::Objects(query)).await?;
-    // Clients accept only a file here, so a link is shown as Git checks it out without symlinks.
-    if let Answer::File { entry, .. } = &mut answer
-        && raw_type(request).is_none()
-    {
-        entry.mode = FileMode::File;
-    }
+    let (answer, data) = context.open(ContentQuery::Objects(query)).await?;
     file(&context, answer, data).await
 }
 
@@ -244,12 +235,15 @@ async fn file(context: &Context, answer: Answer, data: ByteStream) -> Result<Rep
         return Err(unexpected_answer());
     };
     let size = entry.size.filter(|_| has_data).unwrap_or(ByteSize::ZERO);
-    if has_data && let Some(content_type) = raw_type(&context.request) {
+    if has_data && wants_bytes(&context.request) {
         // The raw media type gives the pointer of an LFS file.
-        if content_type == BINARY_TYPE && entry.mode.is_regular() && size <= MAX_POINTER_SIZE {
+        if !context.request.has("raw") {
+            return raw_media(context, &entry.id, size, data).await;
+        }
+        if entry.mode.is_regular() && size <= MAX_POINTER_SIZE {
             return download(context, &entry.id, collect(data, size.as_usize()).await?).await;
         }
-        return Ok(raw(&context.request, content_type, &entry.id, size, data));
+        return Ok(raw(&context.request, BINARY_TYPE, &entry.id, size, data));
     }
 
     // The bytes, and their base64 form or the target of a link.

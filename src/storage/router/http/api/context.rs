@@ -115,9 +115,12 @@ impl Context {
     }
 }
 
+pub(super) fn interrupted(_cause: std::io::Error) -> ContentError {
+    ContentError::Unavailable("the read was interrupted; try again".to_owned())
+}
+
 /// Reads `data` to its end, where the replica reports success. It must have `size` bytes.
 pub(super) async fn collect(mut data: ByteStream, size: usize) -> Result<Vec<u8>, ContentError> {
-    let interrupted = |_| ContentError::Unavailable("the read was interrupted; try again".into());
     let mut content = Vec::with_capacity(size);
     while let Some(block) = data.try_next().await.map_err(interrupted)? {
         if content.len() + block.len() > size {

@@ -1,43 +1,42 @@
-//! Routes that create commits: edits of files, and merges.
+//! Routes that commit edits of files, or a patch.
 
 pub(super) mod bodies;
 
 use axum::http::{Method, StatusCode};
 use serde::Serialize;
-use trued_model::wire::content::{GitBytes, MergeMethod};
+use trued_model::wire::content::GitBytes;
 use trued_runtime::clock;
 use utoipa::ToSchema;
 
-use super::commits::{CommitJson, GitCommit};
+use super::commits::GitCommit;
 use super::contents::{ContentJson, Revision, trim_leading_slashes};
 use super::context::Context;
 use super::inputs::{self, EXPECTED_HEAD};
 use super::reply::{self, Reply};
-use super::routes::{Payload, Route};
+use super::routes::Route;
 use crate::service::{CommitRequest, Committed, ContentError};
-use bodies::{CommitFiles, DeleteFile, MergeBranch, PutFile, Signer};
+use bodies::{CommitFiles, DeleteFile, PutFile, Signer};
+
+/// The parameter in a file's own `url`, to which some clients write.
+const REF: &str = "ref";
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
         Route::write(Method::PUT, "/contents/{path}", put_file)
             .named("put_file", "Create or replace a file")
+            .query(&[REF])
             .accepts::<PutFile>()
             .returns::<FileCommit>(200)
             .returns::<FileCommit>(201),
         Route::write(Method::DELETE, "/contents/{path}", delete_file)
             .named("delete_file", "Delete a file")
-            .query(&[EXPECTED_HEAD])
+            .query(&[EXPECTED_HEAD, REF])
             .accepts::<DeleteFile>()
             .returns::<FileCommit>(200),
         Route::write(Method::POST, "/commits", commit_files)
-            .named("commit_files", "Write and delete several files in one commit")
+            .named("commit_files", "Write, copy and delete several files, or apply a patch")
             .accepts::<CommitFiles>()
             .returns::<CreatedCommit>(201),
-        Route::write(Method::POST, "/merges", merge)
-            .named("merge", "Merge or squash a revision into a branch")
-            .accepts::<MergeBranch>()
-            .returns::<CommitJson>(201)
-            .responds(204, Payload::Empty),
     ]
 }
 
@@ -52,11 +51,11 @@ struct FileCommit {
 struct CreatedCommit {
     #[serde(flatten)]
     commit: GitCommit,
-    /// The files that were written.
+    /// The files that were written, and the directories that were copied.
     files: Vec<ContentJson>,
 }
 
-fn signer(context: &Context) -> Signer<'_> {
+pub(super) fn signer(context: &Context) -> Signer<'_> {
     Signer { user: context.session.user(), now: clock::now() }
 }
 
@@ -77,9 +76,22 @@ async fn apply(context: &Context, request: CommitRequest) -> Result<CreatedCommi
 
 async fn apply_to_file(
     context: &Context,
-    request: CommitRequest,
+    mut request: CommitRequest,
     status: StatusCode,
 ) -> Result<Reply, ContentError> {
+    if let Some(named) = context.request.bytes(REF) {
+        let branch = match request.branch {
+            Some(branch) => branch,
+            None => context.session.default_branch().await?,
+        };
+        let is_branch = |prefix: &str| named.strip_prefix(prefix.as_bytes()) == Some(&branch.0);
+        if !["", "heads/", "refs/heads/"].into_iter().any(is_branch) {
+            return Err(ContentError::Invalid(format!(
+                "the parameter `{REF}` is not {branch}, to which this would write: set `branch`"
+            )));
+        }
+        request.branch = Some(branch);
+    }
     let CreatedCommit { commit, mut files } = apply(context, request).await?;
     reply::written(status, &context.session.account(), &FileCommit { content: files.pop(), commit })
 }
@@ -94,7 +106,8 @@ async fn put_file(context: Context) -> Result<Reply, ContentError> {
 async fn delete_file(context: Context) -> Result<Reply, ContentError> {
     let body: DeleteFile = context.body().await?;
     let mut request = body.into_request(file_path(&context), signer(&context))?;
-    request.expected_head = inputs::expected_head(&context.request, request.expected_head)?;
+    request.expected_head =
+        inputs::query_or_body(&context.request, EXPECTED_HEAD, request.expected_head)?;
     apply_to_file(&context, request, StatusCode::OK).await
 }
 
@@ -102,24 +115,5 @@ async fn commit_files(context: Context) -> Result<Reply, ContentError> {
     let body: CommitFiles = context.body().await?;
     let request = body.into_request(signer(&context))?;
     let created = apply(&context, request).await?;
-    reply::written(StatusCode::CREATED, &context.session.account(), &created)
-}
-
-async fn merge(context: Context) -> Result<Reply, ContentError> {
-    let MergeBranch { base, head, merge_method, commit_message, expected_head, author, committer } =
-        context.body().await?;
-    let method = merge_method.unwrap_or_default();
-    let message = commit_message.unwrap_or_else(|| match method {
-        MergeMethod::Merge => format!("Merge {head} into {base}"),
-        MergeMethod::Squash => format!("Squash {head} into {base}"),
-    });
-    let commit = signer(&context).commit(message, author, committer)?;
-    let base = inputs::branch(base)?;
-    let head = GitBytes(head.into_bytes());
-    let merging = context.session.merge(&base, &head, method, commit, expected_head.as_deref());
-    let Some(merged) = merging.await? else {
-        return Ok(reply::empty(StatusCode::NO_CONTENT));
-    };
-    let created = CommitJson::new(&context.url, merged);
     reply::written(StatusCode::CREATED, &context.session.account(), &created)
 }

@@ -15,6 +15,9 @@ use super::routes::{Action, REPOSITORY_PATH, Route};
 use crate::authorize::Access;
 use crate::service::{ContentError, ForkedRefs, NewFork};
 
+/// GitHub also takes this field in the query, where its MCP server sends it.
+const ORGANIZATION: &str = "organization";
+
 pub(super) fn routes() -> Vec<Route> {
     // The session authorizes the new name.
     let creation = Action::repository(Access::Read, create);
@@ -26,6 +29,7 @@ pub(super) fn routes() -> Vec<Route> {
             .lists::<RepositoryJson>(),
         Route::new(Method::POST, &format!("{REPOSITORY_PATH}/forks"), creation)
             .named("create_fork", "Fork a repository")
+            .query(&[ORGANIZATION])
             .accepts::<CreateFork>()
             .returns::<RepositoryDetailsJson>(202),
     ]
@@ -63,14 +67,15 @@ impl CreateFork {
 
 async fn create(context: Context) -> Result<Reply, ContentError> {
     let session = &context.session;
-    let body: CreateFork = context.body().await?;
+    let mut body: CreateFork = context.body().await?;
+    body.organization = inputs::query_or_body(&context.request, ORGANIZATION, body.organization)?;
     if body.organization.is_none() {
         session.require_named_user().await?;
     }
     let fork = body.resolve(session.name(), session.user())?;
-    let parent = session.describe().await?;
+    let ancestry = session.ancestry_of_child(session.describe().await?).await?;
     let info = session.fork(fork).await?;
-    let created = RepositoryDetailsJson::new(&context.request, info, Some(parent));
+    let created = RepositoryDetailsJson::new(&context.request, info, Some(ancestry));
     // Clients expect GitHub's status, although the fork is already complete.
     let reply = reply::written(StatusCode::ACCEPTED, &session.account(), &created)?;
     Ok(reply::with_header(reply, header::LOCATION, &created.repository.url.to_string()))

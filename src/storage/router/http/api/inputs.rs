@@ -10,6 +10,7 @@ use axum::http::{Method, header};
 use percent_encoding::percent_decode_str;
 use serde::Deserializer as _;
 use serde::de::{DeserializeOwned, Error as _, IgnoredAny, MapAccess, Visitor};
+use serde_json::Value;
 use trued_model::wire::content::GitBytes;
 
 use super::request::{ApiRequest, Media};
@@ -25,18 +26,29 @@ pub(super) struct RequestSpec {
     pub(super) method: Method,
     /// The names of the query parameters.
     pub(super) query: &'static [&'static str],
+    /// Those of them that may have several values.
+    pub(super) repeated: &'static [&'static str],
     /// GitHub's other query parameters, each with the one value that describes what the route does.
     pub(super) fixed: &'static [(&'static str, &'static str)],
     /// The names of the body's fields.
     pub(super) fields: Vec<String>,
     /// Other fields that the body may have.
     pub(super) tolerated: Vec<(&'static str, Tolerated)>,
+    pub(super) serves_diff: bool,
 }
 
 impl RequestSpec {
     /// Declares no parameters and no fields.
     pub(super) const fn new(method: Method) -> Self {
-        Self { method, query: &[], fixed: &[], fields: Vec::new(), tolerated: Vec::new() }
+        Self {
+            method,
+            query: &[],
+            repeated: &[],
+            fixed: &[],
+            fields: Vec::new(),
+            tolerated: Vec::new(),
+            serves_diff: false,
+        }
     }
 }
 
@@ -45,6 +57,7 @@ impl RequestSpec {
 pub(super) enum Tolerated {
     Any,
     False,
+    EmptyText,
 }
 
 /// Features of a GitHub repository that are always off here, so turning them off changes nothing.
@@ -59,6 +72,18 @@ pub(super) const FORGE_SETTINGS: &[(&str, Tolerated)] = &[
     ("web_commit_signoff_required", Tolerated::False),
 ];
 
+/// What clients send for a new repository unasked. GitHub's defaults mean the same as no field.
+pub(super) const CREATION_DEFAULTS: &[(&str, Tolerated)] = &[
+    ("description", Tolerated::Any),
+    ("gitignore_template", Tolerated::EmptyText),
+    ("has_downloads", Tolerated::Any),
+    ("has_issues", Tolerated::Any),
+    ("has_projects", Tolerated::Any),
+    ("has_wiki", Tolerated::Any),
+    ("homepage", Tolerated::Any),
+    ("license_template", Tolerated::EmptyText),
+];
+
 fn unsupported(kind: &str, name: &str) -> String {
     format!("this route does not support the {kind} `{name:.64}`; omit it")
 }
@@ -70,8 +95,14 @@ pub(super) fn check(spec: &RequestSpec, request: &ApiRequest) -> Result<(), Cont
 }
 
 fn header_refusal(spec: &RequestSpec, request: &ApiRequest) -> Option<String> {
-    if request.media() == Media::Unsupported {
-        return Some("the diff, patch and html media types are not supported; request JSON".into());
+    match request.media() {
+        Media::Unsupported => {
+            return Some("the patch and html media types are not supported; request JSON".into());
+        }
+        Media::Diff if !spec.serves_diff => {
+            return Some("only a commit and a comparison have a diff; request JSON".into());
+        }
+        _ => {}
     }
     let of_write = (spec.method != Method::GET).then_some(header::IF_NONE_MATCH);
     let mut conditions =
@@ -90,7 +121,8 @@ fn query_refusal(spec: &RequestSpec, request: &ApiRequest) -> Option<String> {
             }
         } else if spec.query.contains(&&*name) {
             // Handlers look for the plain name, and read one value.
-            if name != spelling || seen.insert(spelling, value).is_some_and(|old| old != value) {
+            let differs = seen.insert(spelling, value).is_some_and(|old| old != value);
+            if name != spelling || (differs && !spec.repeated.contains(&spelling)) {
                 return Some(format!("give the parameter `{name}` once, with exactly that name"));
             }
         } else if spec.method != Method::GET && name != CACHE_BUSTER {
@@ -158,6 +190,9 @@ impl<'de> Visitor<'de> for FieldCheck<'_> {
                 (_, Some((_, Tolerated::False))) => {
                     fields.next_value::<Option<bool>>()? == Some(true)
                 }
+                (_, Some((_, Tolerated::EmptyText))) => {
+                    fields.next_value::<Option<Value>>()?.is_some_and(|value| value != "")
+                }
                 // Null means absent: go-github deletes a file with `"content": null`.
                 (_, None) => fields.next_value::<Option<IgnoredAny>>()?.is_some(),
             };
@@ -180,17 +215,24 @@ pub(super) fn branch(name: String) -> Result<GitBytes, ContentError> {
     }
 }
 
-/// Returns the precondition of a `DELETE`, given that in its body. An empty value is kept, so that
-/// it is refused and does not make the write unconditional.
-pub(super) fn expected_head(
+/// Returns a value that may be in the query or in the body. An empty one is kept, so that it is
+/// refused and does not, for example, make a write unconditional.
+pub(super) fn query_or_body(
     request: &ApiRequest,
+    name: &str,
     in_body: Option<String>,
 ) -> Result<Option<String>, ContentError> {
-    let in_query =
-        request.has(EXPECTED_HEAD).then(|| request.text(EXPECTED_HEAD).unwrap_or_default());
+    let in_query = request.has(name).then(|| request.text(name).unwrap_or_default());
     if in_body.is_some() && in_query.is_some() && in_body != in_query {
-        let message = format!("{EXPECTED_HEAD} differs between the query and the body");
-        return Err(ContentError::Invalid(message));
+        return Err(ContentError::Invalid(format!(
+            "{name} differs between the query and the body"
+        )));
     }
     Ok(in_body.or(in_query))
+}
+
+/// Resolves `.`, `..` and repeated slashes, as git does in a pathspec.
+pub(super) fn path(path: Vec<u8>) -> Result<GitBytes, ContentError> {
+    let outside = || ContentError::Invalid("path is outside the repository".to_owned());
+    GitBytes(path).normalize().ok_or_else(outside)
 }

@@ -3,7 +3,7 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use futures::{StreamExt as _, stream};
+use futures::{StreamExt as _, TryStreamExt as _, stream};
 use serde::Serialize;
 use trued_model::ByteSize;
 use trued_model::wire::content::{
@@ -12,15 +12,17 @@ use trued_model::wire::content::{
 use trued_runtime::body::ByteStream;
 use utoipa::ToSchema;
 
-use super::context::Context;
+use super::context::{Context, interrupted};
 use super::errors::unexpected_answer;
 use super::links::Link;
 use super::placeholders::NodePlaceholders;
-use super::reply::{self, JSON_TYPE, RAW_TYPE, Reply};
+use super::reply::{self, JSON_TYPE, RAW_TEXT_TYPE, RAW_TYPE, Reply};
 use super::request::{ApiRequest, Media};
 use super::routes::{Payload, Route};
 use crate::service::ContentError;
 
+/// Bytes that are held back to tell text from binary data.
+const SNIFFED_SIZE: ByteSize = ByteSize::mib(1);
 /// The end of a [`BlobJson`], after the characters of its content.
 const BLOB_END: &[u8] = b"\"}";
 
@@ -123,6 +125,29 @@ pub(super) fn raw(
     reply::conditional(request, &format!("\"{id}\""), bytes)
 }
 
+/// Like [`raw`], with the raw media type, and a charset if the blob starts as UTF-8 text.
+pub(super) async fn raw_media(
+    context: &Context,
+    id: &str,
+    size: ByteSize,
+    mut data: ByteStream,
+) -> Result<Reply, ContentError> {
+    let wanted = size.min(SNIFFED_SIZE).as_usize();
+    let mut memory = context.session.account().empty();
+    let mut start = Vec::new();
+    while start.len() < wanted {
+        let block = data.try_next().await.map_err(interrupted)?.ok_or_else(unexpected_answer)?;
+        start.extend_from_slice(&block);
+        memory.grow_to(start.capacity())?;
+    }
+    let is_cut = start.len() < size.as_usize();
+    let is_utf8 =
+        str::from_utf8(&start).err().is_none_or(|end| is_cut && end.error_len().is_none());
+    let content_type = if is_utf8 && !start.contains(&0) { RAW_TEXT_TYPE } else { RAW_TYPE };
+    let data = stream::iter([Ok(memory.attach(start))]).chain(data).boxed();
+    Ok(raw(&context.request, content_type, id, size, data))
+}
+
 /// Streams the JSON of the blob `id`.
 pub(super) fn encoded(
     repository: &Link,
@@ -173,7 +198,7 @@ async fn show_blob(context: Context) -> Result<Reply, ContentError> {
         return Err(unexpected_answer());
     };
     if context.request.media() == Media::Raw {
-        return Ok(raw(&context.request, RAW_TYPE, &id, size, data));
+        return raw_media(&context, &id, size, data).await;
     }
     let json = encoded(&context.url, &id, size, data)?;
     Ok(reply::conditional(&context.request, &format!("\"{id}.json\""), json))

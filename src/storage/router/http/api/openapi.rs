@@ -72,9 +72,16 @@ fn operation(route: &Route, schemas: &mut Schemas) -> Value {
 
 fn parameters(route: &Route) -> Vec<Value> {
     let parameter = |name: &str, place: &str| {
-        let kind = if matches!(name, "page" | "per_page") { "integer" } else { "string" };
-        let required = place == "path";
-        json!({ "name": name, "in": place, "required": required, "schema": { "type": kind } })
+        let schema = match name {
+            "page" | "per_page" | "context" | "max_matches" => json!({ "type": "integer" }),
+            "fixed" | "ignore_case" => json!({ "type": "boolean" }),
+            _ if route.request.repeated.contains(&name) => {
+                json!({ "type": "array", "items": { "type": "string" } })
+            }
+            _ => json!({ "type": "string" }),
+        };
+        let required = place == "path" || name == "pattern";
+        json!({ "name": name, "in": place, "required": required, "schema": schema })
     };
     let in_path =
         route.path.split('/').filter_map(|part| part.strip_prefix('{')?.strip_suffix('}'));

@@ -319,7 +319,7 @@ async fn update(context: Context) -> Result<Reply, ContentError> {
 
 async fn delete(context: Context) -> Result<Reply, ContentError> {
     let DeleteRef { expected_head } = context.body().await?;
-    let expected = inputs::expected_head(&context.request, expected_head)?;
+    let expected = inputs::query_or_body(&context.request, EXPECTED_HEAD, expected_head)?;
     context.session.delete_ref(requested(&context, ALL), expected.as_deref()).await?;
     Ok(reply::empty(StatusCode::NO_CONTENT))
 }

@@ -15,8 +15,10 @@ use super::request::ApiRequest;
 use crate::service::{ContentError, GitError};
 
 pub(super) const JSON_TYPE: &str = "application/json; charset=utf-8";
-/// It has no charset, with which Octokit would decode binary files as text.
 pub(super) const RAW_TYPE: &str = "application/vnd.github.raw";
+/// Octokit decodes a response with this charset to a string, which would damage a binary file.
+pub(super) const RAW_TEXT_TYPE: &str = "application/vnd.github.raw; charset=utf-8";
+pub(super) const DIFF_TYPE: &str = "application/vnd.github.diff; charset=utf-8";
 pub(super) const BINARY_TYPE: &str = "application/octet-stream";
 
 /// A browser must neither share a response nor run it, because any writer chooses its content.

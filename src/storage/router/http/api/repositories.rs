@@ -11,7 +11,7 @@ use trued_model::fleet::ObjectFormat;
 use utoipa::ToSchema;
 
 use super::context::Context;
-use super::inputs::{self, Tolerated};
+use super::inputs;
 use super::links::{Link, escape, full_name, split_name};
 use super::placeholders::{RepositoryPlaceholders, UNKNOWN_BRANCH};
 use super::reply::{self, Reply};
@@ -21,7 +21,9 @@ use super::users::OwnerJson;
 use super::{Caller, call, dates};
 use crate::authorize::Access;
 use crate::http::HttpFrontend;
-use crate::service::{ContentError, ContentSession, ListRequest, NewRepository, RepositoryInfo};
+use crate::service::{
+    Ancestry, ContentError, ContentSession, ListRequest, NewRepository, RepositoryInfo,
+};
 
 /// The body of a creation names the repository, so it is read before the request is authorized.
 /// These limit its size in bytes and its duration.
@@ -40,8 +42,8 @@ pub(super) fn routes() -> Vec<Route> {
         Route::new(Method::POST, "/orgs/{owner}/repos", Action::CreateRepository)
             .named("create_repository", "Create a repository")
             .accepts::<CreateRepository>()
+            .tolerates(inputs::CREATION_DEFAULTS)
             .tolerates(inputs::FORGE_SETTINGS)
-            .tolerates(&[("description", Tolerated::Any), ("homepage", Tolerated::Any)])
             .returns::<RepositoryJson>(201),
         Route::read("", show)
             .named("get_repository", "Get a repository")
@@ -96,19 +98,25 @@ pub(super) struct RepositoryDetailsJson {
     /// Absent unless this is a fork of an existing repository that the client may read.
     #[serde(skip_serializing_if = "Option::is_none")]
     parent: Option<RepositoryJson>,
+    /// The most distant ancestor that the client can reach through readable parents.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    source: Option<RepositoryJson>,
 }
 
 impl RepositoryDetailsJson {
     pub(super) fn new(
         request: &ApiRequest,
         info: RepositoryInfo,
-        parent: Option<RepositoryInfo>,
+        ancestry: Option<Ancestry>,
     ) -> Self {
         let describe = |mut info: RepositoryInfo| {
             info.default_branch.get_or_insert_with(|| UNKNOWN_BRANCH.into());
             RepositoryJson::new(request, info)
         };
-        Self { repository: describe(info), parent: parent.map(describe) }
+        let (parent, source) = ancestry
+            .map(|Ancestry { parent, source }| (describe(parent), describe(source)))
+            .unzip();
+        Self { repository: describe(info), parent, source }
     }
 }
 
@@ -240,14 +248,14 @@ fn check_visibility(
 
 async fn show(context: Context) -> Result<Reply, ContentError> {
     let info = context.session.describe().await?;
-    let parent = context.session.readable_parent(&info).await?;
-    context.json(&RepositoryDetailsJson::new(&context.request, info, parent))
+    let ancestry = context.session.ancestry(&info).await?;
+    context.json(&RepositoryDetailsJson::new(&context.request, info, ancestry))
 }
 
 #[derive(Deserialize, ToSchema)]
 struct UpdateRepository {
-    /// An existing branch. Required, because nothing else can be changed.
-    default_branch: String,
+    /// An existing branch. Nothing else can be changed.
+    default_branch: Option<String>,
     /// Must be the current name.
     name: Option<String>,
     /// Must be the current value.
@@ -262,16 +270,17 @@ async fn update(context: Context) -> Result<Reply, ContentError> {
     check_visibility(&context.request, private, visibility.as_deref())?;
     let session = &context.session;
     if name.is_some_and(|name| name != split_name(session.name()).1) {
-        let message = "cannot change `name`: ask an operator to run `trued repo rename`";
+        let message = "renames are not supported here: ask an operator to run `trued repo rename`";
         return Err(ContentError::Invalid(message.to_owned()));
     }
     // A read that failed after the write would report it as failed.
     let mut info = session.describe().await?;
-    let parent = session.readable_parent(&info).await?;
-    let branch = inputs::branch(default_branch)?;
-    session.set_default_branch(&branch.to_string()).await?;
-    info.default_branch = Some(branch);
-    let details = RepositoryDetailsJson::new(&context.request, info, parent);
+    let ancestry = session.ancestry(&info).await?;
+    if let Some(branch) = default_branch.map(inputs::branch).transpose()? {
+        session.set_default_branch(&branch.to_string()).await?;
+        info.default_branch = Some(branch);
+    }
+    let details = RepositoryDetailsJson::new(&context.request, info, ancestry);
     reply::written(StatusCode::OK, &session.account(), &details)
 }
 

@@ -41,7 +41,8 @@ pub(super) enum Media {
     Raw,
     Object,
     Sha,
-    /// A diff, a patch or HTML, for which a client must not mistake JSON.
+    Diff,
+    /// A patch or HTML, for which a client must not mistake JSON.
     Unsupported,
 }
 
@@ -91,8 +92,23 @@ impl ApiRequest {
 
     /// Returns a query parameter, unless it is absent or empty.
     pub(super) fn bytes(&self, name: &str) -> Option<Vec<u8>> {
-        let (_, value) = self.pairs().find(|(key, value)| *key == name && !value.is_empty())?;
-        Some(percent_decode_str(&value.replace('+', " ")).collect())
+        self.values(name).next()
+    }
+
+    /// Returns the values of a repeated parameter that are not empty.
+    pub(super) fn values(&self, name: &str) -> impl Iterator<Item = Vec<u8>> {
+        let given = self.pairs().filter(move |(key, value)| *key == name && !value.is_empty());
+        given.map(|(_, value)| percent_decode_str(&value.replace('+', " ")).collect())
+    }
+
+    /// Returns whether a parameter is true. Its name alone means that it is.
+    pub(super) fn flag(&self, name: &str) -> Result<bool, ContentError> {
+        match self.text(name).map(|text| text.to_ascii_lowercase()).as_deref() {
+            None => Ok(self.has(name)),
+            Some("true" | "1") => Ok(true),
+            Some("false" | "0") => Ok(false),
+            Some(_) => Err(ContentError::Invalid(format!("{name} must be true or false"))),
+        }
     }
 
     pub(super) fn text(&self, name: &str) -> Option<String> {
@@ -121,7 +137,8 @@ impl ApiRequest {
                 "raw" => Some(Media::Raw),
                 "object" => Some(Media::Object),
                 "sha" => Some(Media::Sha),
-                "diff" | "patch" | "html" => Some(Media::Unsupported),
+                "diff" => Some(Media::Diff),
+                "patch" | "html" => Some(Media::Unsupported),
                 _ => None,
             }
         };
@@ -135,7 +152,8 @@ impl ApiRequest {
             .any(|item| item == "*" || item.trim_start_matches("W/") == etag)
     }
 
-    fn number(&self, name: &str) -> Result<Option<usize>, ContentError> {
+    /// Returns `None` for zero too.
+    pub(super) fn number(&self, name: &str) -> Result<Option<usize>, ContentError> {
         let invalid = |_| ContentError::Invalid(format!("{name} must be a positive number"));
         let number = self.text(name).map(|text| text.parse::<usize>()).transpose();
         Ok(number.map_err(invalid)?.filter(|number| *number > 0))

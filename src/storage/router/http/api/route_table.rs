@@ -9,7 +9,8 @@ use percent_encoding::percent_decode_str;
 use super::links::full_name;
 use super::routes::Route;
 use super::{
-    archives, commits, contents, edits, forks, objects, openapi, refs, repositories, tags, users,
+    archives, commits, contents, edits, forks, grep, merges, objects, openapi, refs, repositories,
+    tags, users,
 };
 
 pub(super) static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
@@ -22,7 +23,9 @@ pub(super) static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
         tags::routes(),
         commits::routes(),
         archives::routes(),
+        grep::routes(),
         edits::routes(),
+        merges::routes(),
         users::routes(),
         openapi::routes(),
     ];

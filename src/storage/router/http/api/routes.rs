@@ -6,7 +6,7 @@ use utoipa::ToSchema;
 
 use super::context::Context;
 use super::inputs::{RequestSpec, Tolerated};
-use super::reply::Reply;
+use super::reply::{DIFF_TYPE, Reply};
 use super::schemas::{self, Describe};
 use crate::authorize::Access;
 use crate::service::ContentError;
@@ -96,6 +96,16 @@ impl Route {
     pub(super) fn query(mut self, query: &'static [&'static str]) -> Self {
         self.request.query = query;
         self
+    }
+
+    pub(super) fn repeated(mut self, names: &'static [&'static str]) -> Self {
+        self.request.repeated = names;
+        self
+    }
+
+    pub(super) fn serves_diff(mut self) -> Self {
+        self.request.serves_diff = true;
+        self.responds(200, Payload::Bytes(DIFF_TYPE))
     }
 
     pub(super) fn fixed(mut self, fixed: &'static [(&'static str, &'static str)]) -> Self {

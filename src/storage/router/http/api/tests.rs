@@ -26,10 +26,11 @@ use super::repositories::{RepositoryJson, parse_creation};
 use super::request::{ApiRequest, Media, Rest};
 use super::route_table::{NoRoute, ROUTES, find};
 use super::routes::Route;
-use super::{archives, commits, dates, errors, forks, objects, openapi, serves};
+use super::{archives, commits, dates, errors, forks, grep, objects, openapi, serves};
 use crate::authorize::ClientCredentials;
 use crate::service::{
-    CommitRequest, ContentError, EditAction, ExpectedFile, ForkedRefs, GitError, RepositoryInfo,
+    CommitChanges, CommitRequest, ContentError, EditAction, ExpectedFile, ForkedRefs, GitError,
+    RepositoryInfo,
 };
 
 const SIGNER: Signer<'static> = Signer { user: "ann", now: Timestamp::from_millis(5_500) };
@@ -311,6 +312,21 @@ fn normalizes_paths_and_owners() {
 }
 
 #[test]
+fn refuses_searches_that_git_cannot_take() {
+    let search = |query: &str| grep::search(&request(&format!("/?{query}"), &[]));
+    let parsed = search("pattern=%5C1&fixed&ignore_case=False&path=./a/&path=*.b").unwrap();
+    assert!(parsed.is_fixed && !parsed.ignores_case);
+    assert_eq!(parsed.included, ["a".into(), "*.b".into()]);
+    assert!(search("pattern=%5C%5C1").is_ok());
+    for query in ["", "pattern=a%00", "pattern=(a)%5C1"] {
+        assert!(search(query).is_err(), "{query}");
+    }
+    for option in ["fixed=maybe", "context=101", "context=-1", "path=..", "exclude=%00"] {
+        assert!(search(&format!("pattern=a&{option}")).is_err(), "{option}");
+    }
+}
+
+#[test]
 fn refuses_fields_that_would_be_ignored() {
     for (id, body, is_refused) in [
         ("delete_ref", "", false),
@@ -320,9 +336,11 @@ fn refuses_fields_that_would_be_ignored() {
         ("create_ref", r#"{"ref": "a"}"#, false),
         ("create_ref", r#"{"expected_head": "1"}"#, true),
         ("update_repository", r#"{"allow_squash_merge": false}"#, true),
-        ("merge", r#"{"dry_run": true}"#, true),
+        ("commit_files", r#"{"dry_run": true}"#, true),
         ("delete_file", r#"{"content": null}"#, false),
         ("create_repository", r#"{"has_wiki": false, "is_template": false}"#, false),
+        ("create_repository", r#"{"has_wiki": true, "license_template": ""}"#, false),
+        ("update_repository", r#"{"has_wiki": true}"#, true),
         ("create_repository", r#"{"is_template": true}"#, true),
         ("create_repository", r#"{"license_template": "mit"}"#, true),
     ] {
@@ -343,6 +361,8 @@ fn refuses_parameters_and_headers_that_would_be_ignored() {
         ("get_contents", "/?raw=1", false),
         ("get_contents", "/?raw=0", true),
         ("list_commits", "/?path=a&path=b", true),
+        ("grep", "/?path=a&path=b", false),
+        ("grep", "/?pattern=a&pattern=b", true),
         ("list_repositories", "/?type=all&sort=full_name&direction=asc", false),
         ("list_repositories", "/?direction=desc", true),
     ] {
@@ -361,7 +381,9 @@ fn refuses_parameters_and_headers_that_would_be_ignored() {
         );
     }
     let conditional = request("/?expected_head=1", &[]);
-    assert!(inputs::expected_head(&conditional, Some("2".to_owned())).is_err());
+    assert!(
+        inputs::query_or_body(&conditional, inputs::EXPECTED_HEAD, Some("2".to_owned())).is_err()
+    );
 }
 
 #[test]
@@ -369,15 +391,16 @@ fn parses_edits() {
     let body = br#"{"message": "m", "content": "aG\nk=\n", "sha": ""}"#;
     let put = parse_body::<PutFile>(&route("put_file").request, body).unwrap();
     let put = put.into_request("a".into(), SIGNER).unwrap();
-    assert!(matches!(&put.changes[0].action, EditAction::Write { content, .. } if content == "hi"));
-    assert!(matches!(put.changes[0].expected, ExpectedFile::Absent));
+    let CommitChanges::Files(changes) = put.changes else { panic!("no files") };
+    assert!(matches!(&changes[0].action, EditAction::Write { content, .. } if content == "hi"));
+    assert!(matches!(changes[0].expected, ExpectedFile::Absent));
     assert_eq!(put.commit.author.to_string(), "ann <noreply@trued.invalid> 5 +0000");
 
     let author = json!({ "name": "b", "email": "c", "date": "1970-01-01T00:00:00-02:00" });
     let files = json!([{ "path_base64": "/w==", "delete": true }]);
     let parsed = commit_request(&json!({ "message": "m", "author": author, "files": files }));
     let parsed = parsed.unwrap();
-    assert_eq!(parsed.changes[0].path.0, [0xff]);
+    assert!(matches!(parsed.changes, CommitChanges::Files(edits) if edits[0].path.0 == [0xff]));
     assert_eq!(parsed.commit.author.to_string(), "b <c> 7200 -0200");
     assert_eq!(parsed.commit.committer.name, "ann");
 }
@@ -391,7 +414,13 @@ fn refuses_ambiguous_edits() {
         misspelt,
         json!({ "message": "m", "files": [file], "branch": "refs/tags/v1" }),
         json!({ "message": "m", "files": [file], "author": { "name": "", "email": "", "at": 1 } }),
-        with_files(json!(vec![file; 1_001])),
+        with_files(json!(vec![&file; 1_001])),
+        json!({ "message": "m" }),
+        json!({ "message": "m", "files": [file], "patch": "" }),
+        json!({ "message": "m", "patch": "", "patch_base64": "" }),
+        with_files(json!([{ "path": "a", "source": "main" }])),
+        with_files(json!([{ "path": "a", "source": "main:../a" }])),
+        with_files(json!([{ "path": "a", "source": "main:a", "content": "" }])),
         with_files(json!([{ "path": "a" }])),
         with_files(json!([{ "content": "" }])),
         with_files(json!([{ "path": "a", "content": "", "delete": true }])),

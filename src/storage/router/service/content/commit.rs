@@ -1,21 +1,18 @@
-//! Adds a commit to a branch: one that edits files, which the router builds, or a merge, which a
-//! replica builds.
+//! Adds a commit to a branch: one that edits files, which the router builds, or one that applies a
+//! patch, which a replica builds.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::StreamExt as _;
-use trued_model::branch_rules::RuleVerdict;
 use trued_model::fleet::ObjectFormat;
 use trued_model::wire::content::{
-    Answer, Commit, ContentQuery, GitBytes, MergeMethod, MergeResult, NewCommit, ObjectName,
-    ObjectQuery, Page, TreeEntry,
+    Answer, Commit, ContentQuery, GitBytes, NewCommit, ObjectQuery, Page, TreeEntry,
 };
 use trued_model::wire::push::RefName;
 use trued_runtime::body::ByteStream;
-use trued_runtime::memory::Reservation;
 
-use super::refs::{RefWrite, ref_command};
+use super::refs::RefWrite;
 use super::tree_edit::{self, BuiltCommit, Directories, FileEdit};
 use super::validate::{self, BRANCH_PREFIX};
 use super::{ContentError, ContentSession, attributes};
@@ -30,14 +27,21 @@ const MEMORY_PER_COMPONENT: usize = 1 << 10;
 /// Memory in bytes for the tables of the compressor.
 const COMPRESSOR_MEMORY: usize = 512 << 10;
 
-/// Edits of files that become one commit.
+#[derive(Debug, Clone)]
+pub enum CommitChanges {
+    Files(Vec<FileEdit>),
+    /// Input of `git apply`.
+    Patch(Vec<u8>),
+}
+
+/// Changes that become one commit.
 #[derive(Debug, Clone)]
 pub struct CommitRequest {
     /// A short name. `None` is the default branch.
     pub branch: Option<GitBytes>,
     pub expected_head: Option<String>,
     pub commit: NewCommit,
-    pub changes: Vec<FileEdit>,
+    pub changes: CommitChanges,
 }
 
 /// A commit that a quorum has stored.
@@ -46,8 +50,37 @@ pub struct Committed {
     pub commit: Commit,
     /// The short name.
     pub branch: GitBytes,
-    /// The files that were written, in the order of their paths.
+    /// The written files and the copied directories, in the order of their paths.
     pub files: Vec<TreeEntry>,
+}
+
+/// Changes that have been validated, and may be applied several times.
+enum Checked {
+    Files(Arc<[FileEdit]>),
+    Patch(GitBytes),
+}
+
+impl Checked {
+    fn new(changes: CommitChanges) -> Result<Self, ContentError> {
+        match changes {
+            CommitChanges::Files(mut edits) => {
+                validate::sort_edits(&mut edits)?;
+                attributes::check_size(&edits)?;
+                Ok(Self::Files(edits.into()))
+            }
+            CommitChanges::Patch(patch) => {
+                validate::patch(&patch)?;
+                Ok(Self::Patch(GitBytes(patch)))
+            }
+        }
+    }
+}
+
+/// A commit that is ready to be pushed. The pack holds its memory.
+struct Unpushed {
+    commit: Commit,
+    files: Vec<TreeEntry>,
+    pack: Bytes,
 }
 
 /// What a replica says about `HEAD`.
@@ -61,78 +94,33 @@ impl ContentSession {
     /// Commits to an existing branch, or makes the root commit of a repository without branches.
     pub async fn commit(&self, request: CommitRequest) -> Result<Committed, ContentError> {
         self.id()?;
-        let CommitRequest { branch, expected_head, commit, mut changes } = request;
+        let CommitRequest { branch, expected_head, commit, changes } = request;
         validate::commit(&commit)?;
-        validate::sort_edits(&mut changes)?;
-        attributes::check_size(&changes)?;
-        let changes: Arc<[FileEdit]> = changes.into();
+        let changes = Checked::new(changes)?;
         let branch = match branch {
             Some(branch) => branch,
-            None => self.head().await?.branch.ok_or_else(|| {
-                ContentError::Invalid("the repository has no default branch: name one".to_owned())
-            })?,
+            None => self.default_branch().await?,
         };
 
         let mut write = self.begin_write(&full_name(&branch), expected_head.as_deref()).await?;
         loop {
             let parent = self.find_parent(&write, &branch).await?;
             write.check_expected(parent.as_deref())?;
-            let (built, _memory) = self.build(parent.clone(), &changes, &commit).await?;
-            let BuiltCommit { commit: written, files, pack, .. } = built;
-            if write.try_push(parent.as_deref(), Some(&written.id), Some(pack.into())).await? {
-                return Ok(Committed { commit: written, branch, files });
+            let Unpushed { commit, files, pack } = match &changes {
+                Checked::Files(edits) => self.build(parent.clone(), edits, &commit).await?,
+                Checked::Patch(patch) => self.apply(parent.as_deref(), patch, &commit).await?,
+            };
+            if write.try_push(parent.as_deref(), Some(&commit.id), Some(pack)).await? {
+                return Ok(Committed { commit, branch, files });
             }
         }
     }
 
-    /// Merges `head` into the branch with the short name `base`. Returns `None` if the branch
-    /// already contains it, or if a squash would change no file.
-    pub async fn merge(
-        &self,
-        base: &GitBytes,
-        head: &ObjectName,
-        method: MergeMethod,
-        commit: NewCommit,
-        expected_head: Option<&str>,
-    ) -> Result<Option<Commit>, ContentError> {
-        let id = self.id()?;
-        validate::commit(&commit)?;
-        validate::name_length(&head.0)?;
-        let name = full_name(base);
-        let rules = self.backend.push_coordinator.rules_for(id).await?;
-        let mut write = self.begin_write(&name, expected_head).await?;
-        loop {
-            let old = write
-                .read()
-                .await?
-                .ok_or_else(|| ContentError::NotFound("Base does not exist".to_owned()))?;
-            write.check_expected(Some(&old))?;
-            // A merge is expensive, and a rule that denies it does so for any new value.
-            let update = ref_command(&name, Some(&old), Some(&"1".repeat(old.len())));
-            if let RuleVerdict::Denied(message) = rules.check(self.user(), &update) {
-                return Err(ContentError::Rejected(message));
-            }
-
-            let query = ContentQuery::Objects(ObjectQuery::Merge {
-                base: GitBytes::from(old.as_str()),
-                head: head.clone(),
-                method,
-                commit: commit.clone(),
-            });
-            let reply = self.query_or(&query, "Head does not exist").await?;
-            let merged = match reply.answer {
-                Answer::Merge(MergeResult::Merged(merged)) => merged,
-                Answer::Merge(MergeResult::UpToDate) => return Ok(None),
-                Answer::Merge(MergeResult::Conflict(paths)) => {
-                    return Err(ContentError::MergeConflict(paths));
-                }
-                _ => return Err(ContentError::unexpected_answer()),
-            };
-            let pack = self.buffer(reply.data).await?;
-            if write.try_push(Some(&old), Some(&merged.id), Some(pack)).await? {
-                return Ok(Some(*merged));
-            }
-        }
+    /// Returns the short name of the default branch, which need not exist.
+    pub async fn default_branch(&self) -> Result<GitBytes, ContentError> {
+        self.head().await?.branch.ok_or_else(|| {
+            ContentError::Invalid("the repository has no default branch: name one".to_owned())
+        })
     }
 
     pub(super) async fn head(&self) -> Result<Head, ContentError> {
@@ -169,14 +157,33 @@ impl ContentSession {
         write.read().await?.map(Some).ok_or_else(|| branch_not_found(branch))
     }
 
-    /// The reservation covers the trees in the pack. That of the request's body covers the files.
+    async fn apply(
+        &self,
+        parent: Option<&str>,
+        patch: &GitBytes,
+        commit: &NewCommit,
+    ) -> Result<Unpushed, ContentError> {
+        let parent = parent.map(GitBytes::from);
+        let query = ObjectQuery::Apply { parent, patch: patch.clone(), commit: commit.clone() };
+        let reply = self.query(&ContentQuery::Objects(query)).await?;
+        let Answer::Applied { commit, files } = reply.answer else {
+            return Err(ContentError::unexpected_answer());
+        };
+        Ok(Unpushed { commit: *commit, files, pack: self.buffer(reply.data).await? })
+    }
+
+    /// This reserves memory for the trees in the pack. That of the request's body covers the files.
     async fn build(
         &self,
         parent: Option<String>,
         edits: &Arc<[FileEdit]>,
         commit: &NewCommit,
-    ) -> Result<(BuiltCommit, Reservation), ContentError> {
+    ) -> Result<Unpushed, ContentError> {
+        let copies = self.find_copies(edits).await?;
         let directories = match &parent {
+            Some(parent) if edits.iter().any(FileEdit::replaces_root) => {
+                Directories::empty(format_of(parent)?)
+            }
             Some(parent) => self.read_directories(parent, edits).await?,
             None => Directories::empty(self.head().await?.format),
         };
@@ -190,8 +197,8 @@ impl ContentSession {
         let edits = Arc::clone(edits);
         let commit = commit.clone();
         let work = move || {
-            let built = tree_edit::build_commit(&directories, &edits, commit, parent)?;
-            let check = attributes::check_query(&directories, &edits, &built);
+            let built = tree_edit::build_commit(&directories, &edits, &copies, commit, parent)?;
+            let check = attributes::check_query(&directories, &edits, &built)?;
             Ok::<_, ContentError>((built, check, memory))
         };
         let bytes = tree_bytes + file_bytes + MEMORY_PER_COMPONENT * components;
@@ -207,7 +214,8 @@ impl ContentSession {
         {
             return Err(ContentError::unexpected_answer());
         }
-        Ok((built, memory))
+        let BuiltCommit { commit, files, pack, .. } = built;
+        Ok(Unpushed { commit, files, pack: memory.attach(pack) })
     }
 
     async fn read_directories(
@@ -223,14 +231,12 @@ impl ContentSession {
             return Err(ContentError::unexpected_answer());
         };
         let data = self.buffer(reply.data).await?;
-        let format = ObjectFormat::ALL.iter().find(|format| format.hex_len() == commit.len());
-        format
-            .and_then(|format| Directories::split(*format, directories, data))
+        Directories::split(format_of(commit)?, directories, data)
             .ok_or_else(ContentError::unexpected_answer)
     }
 
     /// Buffers the data of a reply. The agent limits its size, and so does the client's share.
-    async fn buffer(&self, mut data: ByteStream) -> Result<Bytes, ContentError> {
+    pub(super) async fn buffer(&self, mut data: ByteStream) -> Result<Bytes, ContentError> {
         let mut memory = self.account.empty();
         let mut buffer = Vec::new();
         while let Some(block) = data.next().await {
@@ -245,7 +251,12 @@ impl ContentSession {
     }
 }
 
-fn full_name(branch: &GitBytes) -> RefName {
+pub(super) fn format_of(id: &str) -> Result<ObjectFormat, ContentError> {
+    let format = ObjectFormat::ALL.iter().find(|format| format.hex_len() == id.len());
+    format.copied().ok_or_else(ContentError::unexpected_answer)
+}
+
+pub(super) fn full_name(branch: &GitBytes) -> RefName {
     RefName([BRANCH_PREFIX, branch.0.as_slice()].concat())
 }
 

@@ -72,6 +72,17 @@ impl ForkAccessCheck for ForkAccess {
     }
 }
 
+/// Where a fork comes from, as far as the client may know.
+#[derive(Debug, Clone)]
+pub struct Ancestry {
+    pub parent: RepositoryInfo,
+    /// The most distant ancestor, which may be the parent.
+    pub source: RepositoryInfo,
+}
+
+/// Each ancestor costs a statement and an authorization, and a client can make any number.
+const MAX_ANCESTORS: usize = 16;
+
 impl ContentSession {
     /// Fails unless the user's name can be the owner of a fork.
     pub async fn require_named_user(&self) -> Result<(), ContentError> {
@@ -197,8 +208,26 @@ impl ContentSession {
         Err(ContentError::Invalid(message.to_owned()))
     }
 
-    /// Returns the parent of `fork`, if it exists and the client may read it.
-    pub async fn readable_parent(
+    /// Follows the parents of a repository for as long as they exist and the client may read them.
+    pub async fn ancestry(&self, fork: &RepositoryInfo) -> Result<Option<Ancestry>, ContentError> {
+        let Some(parent) = self.readable_parent(fork).await? else { return Ok(None) };
+        self.ancestry_of_child(parent).await.map(Some)
+    }
+
+    /// Returns the ancestry that a fork of `parent` has.
+    pub async fn ancestry_of_child(
+        &self,
+        parent: RepositoryInfo,
+    ) -> Result<Ancestry, ContentError> {
+        let mut source = parent.clone();
+        for _ in 0..MAX_ANCESTORS {
+            let Some(next) = self.readable_parent(&source).await? else { break };
+            source = next;
+        }
+        Ok(Ancestry { parent, source })
+    }
+
+    async fn readable_parent(
         &self,
         fork: &RepositoryInfo,
     ) -> Result<Option<RepositoryInfo>, ContentError> {

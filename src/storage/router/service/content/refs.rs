@@ -39,26 +39,12 @@ pub(super) struct RefWrite<'a> {
 impl RefWrite<'_> {
     /// Returns the ref's value, or `None` if it does not exist.
     pub(super) async fn read(&self) -> Result<Option<String>, ContentError> {
-        self.session.expire_route();
-        match self.session.find_ref(&self.name).await? {
-            Some(RefEntry { target: Some(target), .. }) => Err(ContentError::Invalid(format!(
-                "{} is a symbolic ref: write to {target} instead",
-                self.name
-            ))),
-            entry => Ok(entry.map(|entry| entry.id)),
-        }
+        self.session.read_ref(&self.name).await
     }
 
     /// Fails if the client expects another value than `current`.
     pub(super) fn check_expected(&self, current: Option<&str>) -> Result<(), ContentError> {
-        match self.expected.as_deref() {
-            Some(expected) if Some(expected) != current => Err(ContentError::Conflict(format!(
-                "{} is at {}, but {expected} was expected",
-                self.name,
-                current.unwrap_or("no commit")
-            ))),
-            _ => Ok(()),
-        }
+        check_expected(&self.name, self.expected.as_deref(), current)
     }
 
     /// Pushes the update. Returns `false` if the ref has moved and the caller should start again.
@@ -82,6 +68,20 @@ impl RefWrite<'_> {
             }
             Err(refusal) => Err(ContentError::of_push(refusal)),
         }
+    }
+}
+
+pub(super) fn check_expected(
+    name: &RefName,
+    expected: Option<&str>,
+    current: Option<&str>,
+) -> Result<(), ContentError> {
+    match expected {
+        Some(expected) if Some(expected) != current => Err(ContentError::Conflict(format!(
+            "{name} is at {}, but {expected} was expected",
+            current.unwrap_or("no commit")
+        ))),
+        _ => Ok(()),
     }
 }
 
@@ -174,6 +174,17 @@ impl ContentSession {
             return Err(ContentError::Rejected(format!("the token may not write to {name}")));
         }
         Ok(())
+    }
+
+    /// Returns the value that a write would replace, or `None` if the ref does not exist.
+    pub(super) async fn read_ref(&self, name: &RefName) -> Result<Option<String>, ContentError> {
+        self.expire_route();
+        match self.find_ref(name).await? {
+            Some(RefEntry { target: Some(target), .. }) => Err(ContentError::Invalid(format!(
+                "{name} is a symbolic ref: write to {target} instead"
+            ))),
+            entry => Ok(entry.map(|entry| entry.id)),
+        }
     }
 
     async fn find_ref(&self, name: &RefName) -> Result<Option<RefEntry>, ContentError> {

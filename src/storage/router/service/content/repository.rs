@@ -13,7 +13,9 @@ use trued_replication::push::AccessCheck as _;
 use trued_runtime::clock;
 
 use super::validate::is_delimiter;
-use super::{CommitRequest, ContentError, ContentSession, EditAction, ExpectedFile, FileEdit};
+use super::{
+    CommitChanges, CommitRequest, ContentError, ContentSession, EditAction, ExpectedFile, FileEdit,
+};
 use crate::authorize::Access;
 use crate::service::GitError;
 
@@ -188,7 +190,7 @@ impl ContentSession {
             };
             let message = "Initial commit".to_owned();
             let commit = NewCommit { committer: author.clone(), author, message };
-            let changes = vec![readme];
+            let changes = CommitChanges::Files(vec![readme]);
             self.commit(CommitRequest { branch: None, expected_head: None, commit, changes })
                 .await?;
         }

@@ -6,20 +6,19 @@ use std::collections::{BTreeMap, HashMap};
 
 use bytes::Bytes;
 use gix_object::tree::name_order;
-use trued_git::tree::{RawEntry, split_entry};
+use trued_git::new_file::check_link;
+use trued_git::tree::{RawEntry, empty_tree, split_entry};
 use trued_model::ByteSize;
 use trued_model::fleet::ObjectFormat;
 use trued_model::wire::content::{
-    ATTRIBUTE_FILE, Commit, DirectorySize, FileMode, GitBytes, NewCommit, TreeEntry, TreePath,
+    ATTRIBUTE_FILE, Commit, DirectorySize, FileMode, GitBytes, NewCommit, ObjectName, TreeEntry,
+    TreePath,
 };
 use trued_pack::{Declined, ObjectKind, PackBuilder};
 
 use super::ContentError;
 
-/// Linux cannot check out a symbolic link with a longer target.
-const MAX_LINK_BYTES: usize = 4_095;
-
-/// A change to one file.
+/// A change to one path.
 #[derive(Debug, Clone)]
 pub struct FileEdit {
     pub path: TreePath,
@@ -30,12 +29,22 @@ pub struct FileEdit {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum EditAction {
     /// Without a mode, an existing file keeps its own and a new one is [`FileMode::File`].
-    Write {
-        content: Bytes,
-        mode: Option<FileMode>,
-    },
+    Write { content: Bytes, mode: Option<FileMode> },
+    /// Puts a stored file or directory at the path. A mode overrides that of a regular file.
+    Copy { source: Source, mode: Option<FileMode> },
+    /// Removes a file or a whole directory.
     Delete,
 }
+
+/// A file or directory of this repository. An empty path is the root.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Source {
+    pub revision: ObjectName,
+    pub path: TreePath,
+}
+
+/// What each [`EditAction::Copy`] puts at its path.
+pub(super) type Copies = HashMap<TreePath, TreeEntry>;
 
 /// What the client requires to be at the path before the edit.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -59,8 +68,25 @@ impl FileEdit {
     pub(super) fn bytes(&self) -> usize {
         match &self.action {
             EditAction::Write { content, .. } => content.len(),
-            EditAction::Delete => 0,
+            EditAction::Copy { .. } | EditAction::Delete => 0,
         }
+    }
+
+    pub(super) const fn source(&self) -> Option<&Source> {
+        match &self.action {
+            EditAction::Copy { source, .. } => Some(source),
+            EditAction::Write { .. } | EditAction::Delete => None,
+        }
+    }
+
+    /// Returns the size of the names that queries for this edit contain.
+    pub(super) fn path_bytes(&self) -> usize {
+        let of_source = self.source().map(|source| source.revision.0.len() + source.path.0.len());
+        self.path.0.len() + of_source.unwrap_or(0)
+    }
+
+    pub(super) const fn replaces_root(&self) -> bool {
+        self.path.0.is_empty() && self.source().is_some()
     }
 
     /// Returns the component of the path that starts at `offset`.
@@ -177,10 +203,11 @@ fn encode_tree(entries: Entries<'_>) -> Vec<u8> {
 
 pub(super) struct BuiltCommit {
     pub(super) commit: Commit,
-    /// The files that were written.
+    /// The files that were written, and the directories that were copied.
     pub(super) files: Vec<TreeEntry>,
     /// The IDs of the regular files that were overwritten.
     pub(super) replaced: HashMap<TreePath, String>,
+    pub(super) removes_directory: bool,
     pub(super) pack: Vec<u8>,
 }
 
@@ -188,29 +215,55 @@ pub(super) struct BuiltCommit {
 pub(super) fn build_commit(
     directories: &Directories,
     edits: &[FileEdit],
+    copies: &Copies,
     commit: NewCommit,
     parent: Option<String>,
 ) -> Result<BuiltCommit, ContentError> {
     let pack = PackBuilder::new(trued_git::hash_kind(directories.format));
-    let mut editor = Editor { directories, pack, files: Vec::new(), replaced: HashMap::new() };
-    let root = editor.edit_directory(directories.entries(b"")?, edits, 0)?;
-    let Editor { mut pack, mut files, replaced, .. } = editor;
+    let mut editor = Editor {
+        directories,
+        copies,
+        pack,
+        files: Vec::new(),
+        replaced: HashMap::new(),
+        removes_directory: false,
+    };
+    let tree = editor.edit_root(edits)?;
+    let Editor { mut pack, mut files, replaced, removes_directory, .. } = editor;
     files.sort_by(|one, other| one.path.cmp(&other.path));
-    let tree = hex::encode(pack.add(ObjectKind::Tree, &root)?);
     let parents: Vec<String> = parent.into_iter().collect();
     let id = hex::encode(pack.add(ObjectKind::Commit, &commit.encode(&tree, &parents))?);
     let commit = commit.into_commit(id, tree, parents);
-    Ok(BuiltCommit { commit, files, replaced, pack: pack.finish()? })
+    Ok(BuiltCommit { commit, files, replaced, removes_directory, pack: pack.finish()? })
 }
 
 struct Editor<'a> {
     directories: &'a Directories,
+    copies: &'a Copies,
     pack: PackBuilder,
     files: Vec<TreeEntry>,
     replaced: HashMap<TreePath, String>,
+    removes_directory: bool,
 }
 
 impl<'a> Editor<'a> {
+    /// Returns the ID of the new root.
+    fn edit_root(&mut self, edits: &'a [FileEdit]) -> Result<String, ContentError> {
+        let Some(root) = self.copies.get(&TreePath::default()) else {
+            let root = self.edit_directory(self.directories.entries(b"")?, edits, 0)?;
+            return Ok(hex::encode(self.pack.add(ObjectKind::Tree, &root)?));
+        };
+        if root.mode != FileMode::Directory {
+            return Err(ContentError::Invalid("the root's source must be a directory".to_owned()));
+        }
+        // Git finds this tree in any repository, but `git fsck` requires it to be stored.
+        if root.id == empty_tree(self.directories.format) {
+            self.pack.add(ObjectKind::Tree, b"")?;
+        }
+        self.files.push(root.clone());
+        Ok(root.id.clone())
+    }
+
     /// Returns the new tree of a directory. The first `offset` bytes of each path name it.
     fn edit_directory(
         &mut self,
@@ -228,9 +281,12 @@ impl<'a> Editor<'a> {
             } else if group.len() == 1 {
                 self.edit_file(old.as_ref(), first)?
             } else if first.action == EditAction::Delete {
-                // A directory replaces the file.
-                check_precondition(old.as_ref(), first)?;
+                // A new directory replaces what is deleted.
+                self.edit_file(old.as_ref(), first)?;
                 self.edit_subdirectory(None, &group[1..], end)?
+            } else if self.copies_directory(first) {
+                let message = format!("the commit replaces {}, and changes it too", first.path);
+                return Err(ContentError::Invalid(message));
             } else {
                 // A file replaces the directory, if the deletions leave nothing of it.
                 let remainder = self.edit_subdirectory(old.as_ref(), &group[1..], end)?;
@@ -272,18 +328,27 @@ impl<'a> Editor<'a> {
         old: Option<&Entry<'a>>,
         edit: &FileEdit,
     ) -> Result<Option<Entry<'a>>, ContentError> {
-        check_precondition(old, edit)?;
-        let EditAction::Write { content, mode } = &edit.action else { return Ok(None) };
         let path = edit.path.clone();
+        if old.is_some_and(|old| old.mode == FileMode::Directory) {
+            // A client that gives a blob's ID, or a file, does not expect a directory here.
+            let is_intended = edit.action == EditAction::Delete || self.copies_directory(edit);
+            if !is_intended || edit.expected != ExpectedFile::Any {
+                return Err(ContentError::Invalid(format!("{path} is a directory")));
+            }
+            self.removes_directory = true;
+        }
+        check_precondition(old, edit)?;
+        let (content, mode) = match &edit.action {
+            EditAction::Write { content, mode } => (content, mode),
+            EditAction::Copy { .. } => return self.copy(&path),
+            EditAction::Delete => return Ok(None),
+        };
         let mode = mode.or(old.map(|entry| entry.mode)).unwrap_or(FileMode::File);
         if mode == FileMode::Submodule {
             return Err(ContentError::Invalid(format!("{path} is a submodule")));
         }
-        if mode == FileMode::Symlink && !is_link_target(content) {
-            return Err(ContentError::Invalid(format!(
-                "{path} is a symbolic link: its target must have 1 to {MAX_LINK_BYTES} bytes, and \
-                 no NUL"
-            )));
+        if mode == FileMode::Symlink {
+            check_link(&path, content).map_err(ContentError::Invalid)?;
         }
         if let Some(old) = old.filter(|old| old.mode.is_regular()) {
             self.replaced.insert(path.clone(), hex::encode(&old.id));
@@ -293,18 +358,26 @@ impl<'a> Editor<'a> {
         self.files.push(TreeEntry { path, mode, id: hex::encode(&id), size });
         Ok(Some(Entry::new(mode, id)))
     }
-}
 
-fn is_link_target(content: &[u8]) -> bool {
-    (1..=MAX_LINK_BYTES).contains(&content.len()) && !content.contains(&0)
+    /// Returns `None` for an empty directory, which git never puts in a tree.
+    fn copy(&mut self, path: &TreePath) -> Result<Option<Entry<'a>>, ContentError> {
+        let copy = self.copies.get(path).ok_or_else(ContentError::unexpected_answer)?;
+        if copy.id == empty_tree(self.directories.format) {
+            return Ok(None);
+        }
+        let id = hex::decode(&copy.id).map_err(|_| ContentError::unexpected_answer())?;
+        self.files.push(copy.clone());
+        Ok(Some(Entry::new(copy.mode, id)))
+    }
+
+    fn copies_directory(&self, edit: &FileEdit) -> bool {
+        self.copies.get(&edit.path).is_some_and(|copy| copy.mode == FileMode::Directory)
+    }
 }
 
 fn check_precondition(old: Option<&Entry<'_>>, edit: &FileEdit) -> Result<(), ContentError> {
     let path = &edit.path;
     match (old, &edit.expected) {
-        (Some(old), _) if old.mode == FileMode::Directory => {
-            Err(ContentError::Invalid(format!("{path} is a directory")))
-        }
         (None, _) if edit.action == EditAction::Delete => Err(not_found(edit)),
         (Some(_), ExpectedFile::Absent) => {
             Err(ContentError::Invalid(format!("{path} exists, and \"sha\" wasn't supplied")))

@@ -3,25 +3,20 @@
 
 use std::collections::HashMap;
 
+use trued_git::new_file::check_path;
 use trued_model::fleet::ObjectFormat;
 use trued_model::refname::{ancestors, is_valid_ref};
-use trued_model::wire::content::{FileMode, Identity, NewCommit};
+use trued_model::wire::content::{FileMode, Identity, MAX_EDITS, MAX_PAYLOAD_BYTES, NewCommit};
 use trued_model::wire::push::RefName;
 
-use super::{ContentError, EditAction, FileEdit};
+use super::{ContentError, EditAction, ExpectedFile, FileEdit};
 
 pub(super) const BRANCH_PREFIX: &[u8] = b"refs/heads/";
 
-/// Maximum number of files that one commit changes.
-pub const MAX_EDITS: usize = 1_000;
 /// Longer names would be copied more often than the reservation of a body allows for.
 const MAX_NAME_BYTES: usize = 4_096;
-const MAX_PATH_BYTES: usize = 4_096;
-/// Keeps the query for their directories below its own limit.
+/// Keeps the query for their directories within the 1 MiB that an agent of 0.1 reads.
 const MAX_TOTAL_PATH_BYTES: usize = 512 << 10;
-/// No common file system stores a longer name.
-const MAX_COMPONENT_BYTES: usize = 255;
-const MAX_DEPTH: usize = 100;
 const MAX_MESSAGE_BYTES: usize = 64 << 10;
 const MAX_IDENTITY_BYTES: usize = 512;
 /// The last time with ten digits. A commit-graph cannot store much more.
@@ -39,6 +34,24 @@ pub(super) fn object_id(text: &str) -> Result<String, ContentError> {
         && text.bytes().any(|byte| byte != b'0');
     require(is_valid, || "invalid object ID: give all 40 or 64 hexadecimal digits".to_owned())?;
     Ok(text.to_ascii_lowercase())
+}
+
+pub(super) fn payload(what: &str, bytes: &[u8]) -> Result<(), ContentError> {
+    require(bytes.len() <= MAX_PAYLOAD_BYTES, || {
+        format!("{what} may have {} MiB: use several commits, or Git", MAX_PAYLOAD_BYTES >> 20)
+    })
+}
+
+pub(super) fn patch(patch: &[u8]) -> Result<(), ContentError> {
+    payload("a patch", patch)?;
+    // Git would report success, and drop the file.
+    let lines = patch.split(|byte| *byte == b'\n');
+    let mut modes = lines.filter_map(|line| {
+        line.strip_prefix(b"new file mode ").or_else(|| line.strip_prefix(b"new mode "))
+    });
+    let is_directory =
+        |mode: &[u8]| FileMode::parse(mode.trim_ascii()) == Some(FileMode::Directory);
+    require(!modes.any(is_directory), || "a file cannot have the mode of a directory".to_owned())
 }
 
 pub(super) fn name_length(name: &[u8]) -> Result<(), ContentError> {
@@ -91,10 +104,15 @@ pub(super) fn sort_edits(edits: &mut [FileEdit]) -> Result<(), ContentError> {
     require((1..=MAX_EDITS).contains(&edits.len()), || {
         format!("a commit must change between 1 and {MAX_EDITS} files")
     })?;
-    let total: usize = edits.iter().map(|edit| edit.path.0.len()).sum();
+    let total: usize = edits.iter().map(FileEdit::path_bytes).sum();
     require(total <= MAX_TOTAL_PATH_BYTES, || {
         format!("the paths of a commit may have {MAX_TOTAL_PATH_BYTES} bytes in total")
     })?;
+    if let [edit] = edits
+        && edit.replaces_root()
+    {
+        return require(edit.expected == ExpectedFile::Any, || "the root takes no sha".to_owned());
+    }
     edits.iter().try_for_each(check_edit)?;
     edits.sort_by(|one, other| one.components().cmp(other.components()));
 
@@ -113,21 +131,10 @@ pub(super) fn sort_edits(edits: &mut [FileEdit]) -> Result<(), ContentError> {
 
 fn check_edit(edit: &FileEdit) -> Result<(), ContentError> {
     let path = &edit.path;
-    require(path.0.len() <= MAX_PATH_BYTES && edit.depth() <= MAX_DEPTH, || {
-        format!("a path may have {MAX_PATH_BYTES} bytes and {MAX_DEPTH} components")
+    require(!edit.replaces_root(), || {
+        "a source for the root replaces every file, so it must be the only entry".to_owned()
     })?;
-    let is_component = |name: &[u8]| {
-        (1..=MAX_COMPONENT_BYTES).contains(&name.len())
-            && !matches!(name, b"." | b"..")
-            && !name.contains(&0)
-            && !name.split(|byte| *byte == b'\\').any(means_dot_git)
-    };
-    require(path.0.split(|byte| *byte == b'/').all(is_component), || {
-        format!(
-            "invalid path \"{path}\": a component must have 1 to {MAX_COMPONENT_BYTES} bytes \
-             without NUL, and must not be ., .. or .git"
-        )
-    })?;
+    check_path(path).map_err(ContentError::Invalid)?;
     let has_other_mode = matches!(
         edit.action,
         EditAction::Write { mode: Some(FileMode::Directory | FileMode::Submodule), .. }
@@ -135,18 +142,8 @@ fn check_edit(edit: &FileEdit) -> Result<(), ContentError> {
     require(!has_other_mode, || format!("the mode of {path} must be 100644, 100755 or 120000"))
 }
 
-/// Whether a file system could take the name for `.git`, as `is_ntfs_dotgit` and `is_hfs_dotgit` in
-/// git decide.
-fn means_dot_git(name: &[u8]) -> bool {
-    let is_ignored = |character: char| matches!(u32::from(character), 0x200c..=0x200f | 0x202a..=0x202e | 0x206a..=0x206f | 0xfeff);
-    let name = String::from_utf8_lossy(name).replace(is_ignored, "");
-    let stem = name.split(':').next().unwrap_or_default().trim_end_matches(['.', ' ']);
-    stem.eq_ignore_ascii_case(".git") || stem.eq_ignore_ascii_case("git~1")
-}
-
 #[cfg(test)]
 mod tests {
-    use super::super::ExpectedFile;
     use super::super::tree_edit::tests::new_commit;
     use super::*;
     use trued_model::Timestamp;
@@ -161,22 +158,9 @@ mod tests {
     }
 
     #[test]
-    fn rejects_unsafe_paths() {
-        assert!(accepts(&["-x", ":(glob)*", "a\nb", ".gitignore", ".github/a", "a\\b", "..."]));
-        for path in ["", "/a", "a/", "a//b", ".", "a/../b", "a\0", ".git", "a/.GIT/config"] {
-            assert!(!accepts(&[path]), "{path:?}");
-        }
-        for path in ["GIT~1/a", ".git. /a", ".git::$x/a", ".g\u{200c}it/a", "a\\.git\\b"] {
-            assert!(!accepts(&[path]), "{path:?}");
-        }
-        assert!(!accepts(&[&"a".repeat(MAX_COMPONENT_BYTES + 1)]));
-        assert!(!accepts(&[&format!("{}a", "a/".repeat(MAX_DEPTH))]));
-    }
-
-    #[test]
     fn rejects_missing_excessive_and_overlapping_edits() {
         assert!(accepts(&["a/b", "a.b", "a/c", "ab"]));
-        assert!(!accepts(&[]));
+        assert!(!accepts(&[]) && !accepts(&[""]) && !accepts(&["a/.git"]));
         assert!(!accepts(&["a", "b", "a"]));
         assert!(!accepts(&["a/b/c", "a.b", "a"]));
         let many: Vec<_> = (0..=MAX_EDITS).map(|number| number.to_string()).collect();

@@ -11,12 +11,15 @@ use base64::engine::general_purpose::STANDARD;
 use serde::de::{Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 use trued_model::Timestamp;
-use trued_model::wire::content::{FileMode, GitBytes, Identity, MergeMethod, NewCommit, TreePath};
+use trued_model::wire::content::{
+    FileMode, GitBytes, Identity, MAX_EDITS, MergeMethod, NewCommit, TreePath,
+};
 use utoipa::ToSchema;
 
 use crate::http::api::{dates, inputs};
 use crate::service::{
-    CommitRequest, ContentError, EditAction, ExpectedFile, FileEdit, MAX_EDITS, NO_REPLY_ADDRESS,
+    CommitChanges, CommitRequest, ContentError, EditAction, ExpectedFile, FileEdit, MergeRequest,
+    NO_REPLY_ADDRESS, Source,
 };
 
 #[derive(Deserialize, ToSchema)]
@@ -100,7 +103,7 @@ impl PutFile {
             branch: self.branch.map(inputs::branch).transpose()?,
             expected_head: self.expected_head,
             commit: signer.commit(self.message, self.author, self.committer)?,
-            changes: vec![edit],
+            changes: CommitChanges::Files(vec![edit]),
         })
     }
 }
@@ -128,24 +131,55 @@ impl DeleteFile {
             branch: self.branch.map(inputs::branch).transpose()?,
             expected_head: self.expected_head,
             commit: signer.commit(self.message, self.author, self.committer)?,
-            changes: vec![FileEdit { path, action: EditAction::Delete, expected }],
+            changes: CommitChanges::Files(vec![FileEdit {
+                path,
+                action: EditAction::Delete,
+                expected,
+            }]),
         })
     }
 }
 
 #[derive(Deserialize, ToSchema)]
-pub(super) struct MergeBranch {
+pub(crate) struct MergeBranch {
     /// The branch that receives the merge commit.
-    pub(super) base: String,
+    base: String,
     /// The revision to merge.
-    pub(super) head: String,
+    head: String,
     /// The default is `merge`.
-    pub(super) merge_method: Option<MergeMethod>,
-    pub(super) commit_message: Option<String>,
+    merge_method: Option<MergeMethod>,
+    commit_message: Option<String>,
     /// Fails with 409 unless `base` is at this commit.
-    pub(super) expected_head: Option<String>,
-    pub(super) author: Option<NewPerson>,
-    pub(super) committer: Option<NewPerson>,
+    expected_head: Option<String>,
+    author: Option<NewPerson>,
+    committer: Option<NewPerson>,
+    /// Whether to return a preview and change nothing.
+    pub(crate) dry_run: Option<bool>,
+    /// Resolves exactly the conflicting paths. Needs `expected_head`, and a commit ID as `head`.
+    #[serde(default, deserialize_with = "bounded_files")]
+    files: Option<Vec<EditedFile>>,
+}
+
+impl MergeBranch {
+    pub(crate) fn into_request(
+        self,
+        signer: Signer<'_>,
+    ) -> Result<(MergeRequest, NewCommit), ContentError> {
+        let Self { base, head, .. } = self;
+        let method = self.merge_method.unwrap_or_default();
+        let message = self.commit_message.unwrap_or_else(|| match method {
+            MergeMethod::Merge => format!("Merge {head} into {base}"),
+            MergeMethod::Squash => format!("Squash {head} into {base}"),
+        });
+        let request = MergeRequest {
+            base: inputs::branch(base)?,
+            head: GitBytes(head.into_bytes()),
+            method,
+            expected_head: self.expected_head,
+            files: into_edits(self.files.unwrap_or_default())?,
+        };
+        Ok((request, signer.commit(message, self.author, self.committer)?))
+    }
 }
 
 #[derive(Deserialize, ToSchema)]
@@ -157,17 +191,26 @@ pub(crate) struct CommitFiles {
     expected_head: Option<String>,
     author: Option<NewPerson>,
     committer: Option<NewPerson>,
-    #[serde(deserialize_with = "bounded_files")]
-    files: Vec<EditedFile>,
+    #[serde(default, deserialize_with = "bounded_files")]
+    files: Option<Vec<EditedFile>>,
+    /// Replaces `files`: a unified diff, as `git apply` takes it.
+    patch: Option<String>,
+    /// Replaces `patch` if that is not UTF-8.
+    patch_base64: Option<String>,
 }
 
 impl CommitFiles {
     pub(crate) fn into_request(self, signer: Signer<'_>) -> Result<CommitRequest, ContentError> {
+        let changes = match (self.files, exact_bytes("patch", self.patch, self.patch_base64)?) {
+            (Some(files), None) => CommitChanges::Files(into_edits(files)?),
+            (None, Some(patch)) => CommitChanges::Patch(patch),
+            _ => return Err(invalid("a commit needs either files or a patch")),
+        };
         Ok(CommitRequest {
             branch: self.branch.map(inputs::branch).transpose()?,
             expected_head: self.expected_head,
             commit: signer.commit(self.message, self.author, self.committer)?,
-            changes: self.files.into_iter().map(EditedFile::into_edit).collect::<Result<_, _>>()?,
+            changes,
         })
     }
 }
@@ -185,18 +228,19 @@ struct EditedFile {
     mode: Option<String>,
     /// Fails with 409 unless the file has this blob.
     sha: Option<String>,
-    /// Replaces `content`.
+    /// Replaces `content`: `REVISION:PATH` of a file or directory. An empty path is the root.
+    source: Option<String>,
+    /// Replaces `source` if that is not UTF-8.
+    source_base64: Option<String>,
+    /// Replaces `content`, and also takes a directory.
     delete: Option<bool>,
 }
 
 impl EditedFile {
     fn into_edit(self) -> Result<FileEdit, ContentError> {
-        let invalid = |message: &str| ContentError::Invalid(message.to_owned());
-        let path = match (self.path, self.path_base64) {
-            (Some(path), None) => into_bytes(path),
-            (None, Some(encoded)) => GitBytes(decode_base64("path_base64", encoded)?),
-            _ => return Err(invalid("each file needs either path or path_base64")),
-        };
+        let path = exact_bytes("path", self.path, self.path_base64)?;
+        let path = GitBytes(path.ok_or_else(|| invalid("each file needs a path"))?);
+        let source = exact_bytes("source", self.source, self.source_base64)?;
         let mode = match self.mode.as_deref() {
             None => None,
             Some("100644") => Some(FileMode::File),
@@ -204,9 +248,12 @@ impl EditedFile {
             Some("120000") => Some(FileMode::Symlink),
             Some(_) => return Err(invalid("mode must be 100644, 100755 or 120000")),
         };
-        let action = match (self.content, self.delete.unwrap_or(false)) {
-            (None, true) => EditAction::Delete,
-            (Some(text), false) => {
+        let action = match (self.content, source, self.delete.unwrap_or(false)) {
+            (None, None, true) => EditAction::Delete,
+            (None, Some(source), false) => {
+                EditAction::Copy { source: parse_source(&source)?, mode }
+            }
+            (Some(text), None, false) => {
                 let content = match self.encoding.as_deref() {
                     None | Some("utf-8") => text.into_bytes(),
                     Some("base64") => decode_base64("content", text)?,
@@ -214,22 +261,42 @@ impl EditedFile {
                 };
                 EditAction::Write { content: content.into(), mode }
             }
-            _ => return Err(invalid("each file needs either content or \"delete\": true")),
+            _ => {
+                return Err(invalid("each file needs one of content, source and \"delete\": true"));
+            }
         };
         let expected = self.sha.map_or(ExpectedFile::Any, ExpectedFile::Blob);
         Ok(FileEdit { path, action, expected })
     }
 }
 
+fn into_edits(files: Vec<EditedFile>) -> Result<Vec<FileEdit>, ContentError> {
+    files.into_iter().map(EditedFile::into_edit).collect()
+}
+
+/// No revision contains a colon.
+fn parse_source(source: &[u8]) -> Result<Source, ContentError> {
+    let colon = source.iter().position(|byte| *byte == b':').filter(|colon| *colon > 0);
+    let colon = colon.ok_or_else(|| invalid("a source has the form REVISION:PATH"))?;
+    let path = inputs::path(source[colon + 1..].to_vec())?;
+    Ok(Source { revision: GitBytes(source[..colon].to_vec()), path })
+}
+
 /// Stops at the limit, because a parsed `{}` takes fifty times as much memory as its JSON.
-fn bounded_files<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<EditedFile>, D::Error> {
-    deserializer.deserialize_seq(FilesVisitor)
+fn bounded_files<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<Vec<EditedFile>>, D::Error> {
+    deserializer.deserialize_any(FilesVisitor)
 }
 
 struct FilesVisitor;
 
 impl<'de> Visitor<'de> for FilesVisitor {
-    type Value = Vec<EditedFile>;
+    type Value = Option<Vec<EditedFile>>;
+
+    fn visit_unit<E>(self) -> Result<Self::Value, E> {
+        Ok(None)
+    }
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("an array of files")
@@ -243,12 +310,25 @@ impl<'de> Visitor<'de> for FilesVisitor {
             }
             files.push(file);
         }
-        Ok(files)
+        Ok(Some(files))
     }
 }
 
-fn into_bytes(text: String) -> GitBytes {
-    GitBytes(text.into_bytes())
+fn invalid(message: &str) -> ContentError {
+    ContentError::Invalid(message.to_owned())
+}
+
+/// Returns the value of `field`, or of its twin in base64.
+fn exact_bytes(
+    field: &str,
+    text: Option<String>,
+    encoded: Option<String>,
+) -> Result<Option<Vec<u8>>, ContentError> {
+    match (text, encoded) {
+        (Some(_), Some(_)) => Err(invalid(&format!("give either {field} or {field}_base64"))),
+        (None, Some(encoded)) => decode_base64(&format!("{field}_base64"), encoded).map(Some),
+        (text, None) => Ok(text.map(String::into_bytes)),
+    }
 }
 
 /// Ignores line breaks, which `base64` and many libraries insert.

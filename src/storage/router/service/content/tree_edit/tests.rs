@@ -33,7 +33,7 @@ fn build(
     parent: Option<String>,
 ) -> Result<BuiltCommit, ContentError> {
     sort_edits(&mut edits)?;
-    build_commit(directories, &edits, new_commit(), parent)
+    build_commit(directories, &edits, &Copies::new(), new_commit(), parent)
 }
 
 /// Stores the pack, and checks the tree against the index after the same changes.
@@ -112,14 +112,12 @@ fn files_and_directories_replace_each_other_and_links_stay_valid() {
 
     for edits in [
         vec![delete("b/x"), write(b"b", "4", None)],
-        vec![delete("b"), write(b"b/z", "4", None)],
         vec![write(b"a", "4", None), write(b"a/x", "4", None)],
         vec![write(b"link", "", None)],
         vec![write(b"new", "a\0", Some(FileMode::Symlink))],
     ] {
         assert!(matches!(build(&directories, edits, None), Err(ContentError::Invalid(_))));
     }
-    assert!(is_link_target(&[b'a'; 4_095]) && !is_link_target(&[b'a'; 4_096]));
 
     let edits = vec![
         write(b"a/x", "4", None),
@@ -181,7 +179,8 @@ fn refuses_edits_that_do_not_fit_the_tree() {
         (write(b"module", "", None), "invalid"),
         (write(b"module/a", "", None), "invalid"),
         (write(b"dir/a", "", None), "failed"),
-        (delete("dir"), "invalid"),
+        (delete("dir"), "built"),
+        (FileEdit { expected: blob("ab"), ..delete("dir") }, "invalid"),
         (delete("module"), "built"),
         (delete("new/a"), "not found"),
         (delete("file/a"), "not found"),
