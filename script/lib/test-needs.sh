@@ -22,12 +22,15 @@ provide_for_tests() {
     from_pypi PyGithub==2.11.0 PyJWT==2.15.1 cryptography==51.0.1 requests==2.34.2 "${common[@]}"
     [ "$tier" != ci ] || return 0
     from_pypi dulwich==1.2.22 "${common[@]}"
+    from_pypi github3.py==4.0.1 python-dateutil==4.0.0 uritemplate==4.2.0 PyJWT==2.15.1 cryptography==51.0.1 \
+        requests==2.34.2 "${common[@]}"
     # githubkit allows hishel 2.0.0, but cannot import it.
     from_pypi githubkit==0.16.1 githubkit-schemas==26.10.21 githubkit-schemas-2026-03-10==26.10.21 \
         hishel==1.4.0 httpx==0.29.0 pydantic==2.14.4 "${common[@]}"
     from_pypi "$validator"
     from_npm @octokit/rest@22.0.1 @octokit/core@7.0.8 @octokit/request@10.0.19 @octokit/endpoint@11.0.6 \
-        @octokit/openapi@24.0.0 isomorphic-git@1.45.16 @isomorphic-git/lightning-fs@4.10.3 buffer@6.0.3
+        @octokit/openapi@24.0.0 isomorphic-git@1.45.16 @isomorphic-git/lightning-fs@4.10.3 buffer@6.0.3 \
+        @modelcontextprotocol/server-github@2025.4.8
     [ "$tier" = full ] || return 0
 
     from_pypi schemathesis==4.32.5 hypothesis==6.177.3 "$validator" "${common[@]}"

@@ -169,6 +169,8 @@ def writes(call, git):
 
 
 def squash(call):
+    call(200, "GET /…/grep", pattern="line")
+    call(200, "POST /…/merges", data={"base": "squashed", "head": "side", "dry_run": True})
     body = {"base": "squashed", "head": "topic/clean", "merge_method": "squash"}
     commit = call(201, "POST /…/merges", data=body).json()
     call(422, "POST /…/merges", data={**body, "merge_method": "rebase"})

@@ -6,9 +6,11 @@ from harness import Client, create, same
 
 # These describe the lists as they are.
 OBEYED = {"type=all", "sort=full_name", "direction=asc", "sort=oldest"}
-OBEYED_MEDIA = {"raw", "object", "sha"}
+OBEYED_MEDIA = {"raw", "object", "sha", "diff"}
 # These change nothing in Git, whatever their value.
 HARMLESS = {"description", "homepage"}
+# For a new repository, these are GitHub's defaults.
+DEFAULTS = {"has_downloads", "has_issues", "has_projects", "has_wiki"}
 
 
 def resolve(document, item):
@@ -49,7 +51,7 @@ def no_write_ignores_input():
     api = create("strict")
     for method, path in operations(Client().get("/openapi.json"), "strict"):
         if method != "GET":
-            refused("dry_run", method, path, {"dry_run": True})
+            refused("validate_only", method, path, {"validate_only": True})
             refused("dry_run", method, f"{path}?dry_run=1", {})
             refused("if-match", method, path, {}, headers={"If-Match": '"1"'})
     api.send("GET", "/branches?protected=yes").expect(422)
@@ -68,7 +70,7 @@ def full_branch_names():
         ({"base": "absent"}, 404, "Base does not exist"),
         ({"head": "absent"}, 404, "Head does not exist"),
         ({"merge_method": "rebase"}, 422, "`merge_method`: unsupported value `rebase`"),
-        ({"dry_run": True}, 422, "`dry_run`"),
+        ({"dry_run": "yes"}, 422, "`dry_run`"),
     ]:
         response = api.send("POST", "/merges", {"base": "main", "head": "main", **fields})
         message = response.expect(status).json()["message"]
@@ -95,7 +97,7 @@ def githubs_inputs_are_declared_or_refused():
                 else:
                     refused(name, method, f"{path}?{pair}")
         fields = declared_fields(github, theirs).keys() - declared_fields(document, own)
-        for name in fields - HARMLESS:
+        for name in fields - HARMLESS - (DEFAULTS if method == "POST" else set()):
             refused(f"support the field `{name}`", method, path, {name: True})
         for media in set(re.findall(r"vnd\.github\.(\w+)", theirs["description"])) - OBEYED_MEDIA:
             refused(media, method, path, headers={"Accept": f"application/vnd.github.{media}"})

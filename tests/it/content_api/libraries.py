@@ -1,15 +1,17 @@
-"""Unmodified PyGithub and Octokit, with tokens from PyJWT."""
+"""Unmodified clients of GitHub, with tokens from PyJWT."""
 
 import base64
 import datetime
+import json
 import os
 import pathlib
 import subprocess
 import time
+import urllib.parse
 
 import jwt
 
-from harness import ROUTERS, TIMEOUT, Client, same
+from harness import ROUTERS, TIMEOUT, Client, create, same
 
 BASE_URL = f"http://{ROUTERS[0]}/api/v3"
 
@@ -152,3 +154,84 @@ def pygithub():
     repo.delete()
     fails(404, client.get_repo, "acme/py")
     same(fork.get_branch("main").commit.sha, merge.sha)
+
+
+def github3_py():
+    import github3
+
+    client = github3.GitHubEnterprise(f"http://{ROUTERS[0]}", token=token())
+    same(client.me().login, "platform")
+    org = client.organization("acme")
+    org.create_repository("three", private=True, auto_init=True)
+    assert "acme/three" in [repo.full_name for repo in org.repositories()]
+    repo = client.repository("acme", "three")
+    root = repo.branch("main").commit.sha
+    repo.create_branch_ref("topic", root)
+    repo.create_ref("refs/tags/v1", root)
+    same([branch.name for branch in repo.branches()], ["main", "topic"])
+    same(([tag.name for tag in repo.tags()], len(list(repo.refs()))), (["v1"], 3))
+
+    repo.create_file("docs/a", "create", b"one\n", branch="topic")
+    repo.file_contents("docs/a", ref="topic").update("update", b"two\n", branch="topic")
+    repo.file_contents("README.md", ref="main").update("update", b"read me\n")
+    same((repo.file_contents("docs/a", ref="topic").decoded, repo.readme().decoded),
+         (b"two\n", b"read me\n"))
+    [(name, listed)] = repo.directory_contents("docs", ref="topic")
+    same((name, repo.blob(listed.sha).decode_content()), ("a", "two\n"))
+    same([entry.path for entry in repo.tree("topic", recursive=True).tree],
+         ["README.md", "docs", "docs/a"])
+
+    same([commit.message for commit in repo.commits(sha="topic", path="docs")], ["update", "create"])
+    same(repo.git_commit(root).message, "Initial commit")
+    assert repo.commit("topic").diff().endswith(b"-one\n+two\n")
+    comparison = repo.compare_commits("main", "topic")
+    assert comparison.ahead_by == 2 and comparison.diff().endswith(b"+two\n")
+    merge = repo.merge("main", "topic")
+    repo.file_contents("docs/a", ref="main").delete("delete", branch="main")
+    assert repo.archive("tarball", "three.tar.gz", "main")
+    ref = repo.ref("heads/topic")
+    assert ref.update(merge.sha) and repo.edit("three", default_branch="topic")
+    assert repo.edit("three", default_branch="main") and ref.delete()
+
+    with_fay = github3.GitHubEnterprise(f"http://{ROUTERS[0]}", token=token(trued={"admin": ["**"]}))
+    same(with_fay.repository("acme", "three").create_fork("fay").source.full_name, "acme/three")
+    same([fork.full_name for fork in with_fay.repository("acme", "three").forks()], ["fay/three"])
+    assert repo.delete()
+
+
+def mcp_server():
+    """The server has no setting for its URL, so Node.js loads a module that replaces the host."""
+    redirect = ("const f=fetch;globalThis.fetch=(u,o)=>"
+                f"f(String(u).replace('https://api.github.com','{BASE_URL}'),o)")
+    program = "node_modules/@modelcontextprotocol/server-github/dist/index.js"
+    server = subprocess.Popen(
+        ["node", "--import", f"data:text/javascript,{urllib.parse.quote(redirect)}", program],
+        cwd=os.environ["TRUED_TEST_NODE_PREFIX"], stdin=subprocess.PIPE, stdout=subprocess.PIPE,
+        env={**os.environ, "GITHUB_PERSONAL_ACCESS_TOKEN": token(trued={"admin": ["**"]})},
+    )
+
+    def send(method, parameters):
+        request = {"jsonrpc": "2.0", "id": 1, "method": method, "params": parameters}
+        server.stdin.write(json.dumps(request).encode() + b"\n")
+        server.stdin.flush()
+        return json.loads(server.stdout.readline())
+
+    def call(tool, **arguments):
+        arguments = {"owner": "acme", "repo": "mcp", **arguments}
+        response = send("tools/call", {"name": tool, "arguments": arguments})
+        assert "result" in response, (tool, response)
+        return json.loads(response["result"]["content"][0]["text"])
+
+    create("mcp")
+    with server:
+        send("initialize", {"protocolVersion": "2024-11-05", "capabilities": {},
+                            "clientInfo": {"name": "test", "version": "1"}})
+        call("create_branch", branch="topic")
+        for text in ["one", "two"]:
+            call("create_or_update_file", path="docs/a", content=text, message=text, branch="topic")
+        same(call("get_file_contents", path="docs/a", branch="topic")["content"], "two")
+        same([entry["name"] for entry in call("get_file_contents", path="")], ["README.md"])
+        same(len(call("list_commits", sha="topic")), 3)
+        for arguments, name in [({}, "platform/mcp"), ({"organization": "fay"}, "fay/mcp")]:
+            fork = call("fork_repository", **arguments)
+            same((fork["full_name"], fork["source"]["full_name"]), (name, "acme/mcp"))

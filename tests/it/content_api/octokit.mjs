@@ -41,13 +41,13 @@ const response = await repos.getContent({ ...repository, ...file });
 assert.equal(text(response.data.content, "base64"), "two\n");
 const headers = { "if-none-match": response.headers.etag };
 await fails(304, repos.getContent, { ...file, headers });
-assert.equal(text(await call(repos.getContent, { ...file, ...raw })), "two\n");
+assert.equal(await call(repos.getContent, { ...file, ...raw }), "two\n");
 assert.deepEqual(pluck(await call(repos.getContent, { path: "" }), "name"), ["README.md"]);
 const object = { ref: "topic/a", path: "docs", mediaType: { format: "object" } };
 assert.deepEqual(pluck((await call(repos.getContent, object)).entries, "path"), [edit.path]);
 const blob = { file_sha: updated.content.sha };
 assert.equal(text((await call(git.getBlob, blob)).content, "base64"), "two\n");
-assert.equal(text(await call(git.getBlob, { ...blob, ...raw })), "two\n");
+assert.equal(await call(git.getBlob, { ...blob, ...raw }), "two\n");
 await call(repos.deleteFile, { ...edit, sha: updated.content.sha });
 await fails(404, repos.getContent, file);
 
@@ -59,7 +59,7 @@ const { data: several } = await octokit.request("POST /repos/{owner}/{repo}/comm
 });
 assert.equal((await call(repos.getReadme)).path, "README.md");
 const nested = await call(repos.getReadmeInDirectory, { dir: "a/b", ref: "topic/a", ...raw });
-assert.equal(text(nested), "nested\n");
+assert.equal(nested, "nested\n");
 const { tree } = await call(git.getTree, { tree_sha: several.tree.sha, recursive: "true" });
 assert.deepEqual(pluck(tree, "path"), ["README.md", "a", "a/b", "a/b/README.md", "z"]);
 
@@ -70,6 +70,8 @@ const commit = await call(repos.getCommit, { ref: "topic/a" });
 assert.deepEqual(pluck(commit.files, "filename"), ["a/b/README.md", "z"]);
 const sha = await call(repos.getCommit, { ref: "topic/a", mediaType: { format: "sha" } });
 assert.equal(sha, several.sha);
+const diff = await call(repos.getCommit, { ref: "topic/a", mediaType: { format: "diff" } });
+assert.match(diff, /^diff --git a\/a\/b\/README.md /);
 assert.equal((await call(repos.compareCommits, { base: "main", head: "topic/a" })).ahead_by, 4);
 const reverse = await call(repos.compareCommitsWithBasehead, { basehead: "topic/a...v1" });
 assert.equal(reverse.status, "behind");

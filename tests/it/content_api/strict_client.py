@@ -18,7 +18,9 @@ REPOSITORY = "/repos/{owner}/{repo}"
 PARAMETER = re.compile(r"\{(\w+)\}")
 
 # The only routes that are not validated.
-OWN_ROUTES = {"GET /openapi.json", "POST /…/commits"}
+OWN_ROUTES = {"GET /openapi.json", "GET /…/grep", "POST /…/commits"}
+# GitHub's routes never return these.
+OWN_STATUSES = {("POST /…/merges", 200)}
 # GitHub serves these, but describes only the routes whose responses they share.
 UNDESCRIBED_ROUTES = {
     "GET /…/contents": ["GET /…/contents/{path}"],
@@ -132,7 +134,7 @@ class StrictClient:
         reasons = []
         if response.status_code != status:
             reasons.append(f"expected {status}, got {response.status_code} {response.text:.200}")
-        elif route not in OWN_ROUTES:
+        elif route not in OWN_ROUTES and (route, status) not in OWN_STATUSES:
             reasons += min((self.schema.violations(other, response, accept or "application/json")
                             for other in UNDESCRIBED_ROUTES.get(route, [route])), key=distance)
             # githubkit has models only for the default media type.
