@@ -341,6 +341,90 @@ pub fn squash(client: &mut Client, repository: &Repository) -> Option<()> {
     acknowledged.and_then(|_| fetch(client, repository))
 }
 
+/// Pushes `content` to a private ref, and returns an update that starts from that commit.
+fn after_advance(
+    client: &mut Client,
+    repository: &Repository,
+    index: usize,
+    content: &str,
+) -> Option<(Update, String)> {
+    advance(client, repository, index, content)?;
+    let update = Update::of_nth_ref(client, repository, index)?;
+    let tip = update.old.clone()?;
+    Some((update, tip))
+}
+
+/// Sends `changes`, which must give the only file this content, as a commit.
+fn commit_changes(
+    client: &mut Client,
+    repository: &Repository,
+    mut update: Update,
+    content: &str,
+    mut changes: Value,
+) -> Option<()> {
+    let Commit { id, message } = commit(client, update.old.as_deref(), content);
+    changes["branch"] = json!(update.reference);
+    changes["expected_head"] = json!(update.old);
+    changes["message"] = json!(message);
+    changes["committer"] = committer();
+    update.new = Some(id);
+    request_update(client, repository, update, "POST", "commits", &changes).map(drop)
+}
+
+/// Takes the file, or the whole tree, from an earlier commit.
+pub fn restore(client: &mut Client, repository: &Repository) -> Option<()> {
+    let index = client.rng.index(PRIVATE_REFS);
+    let content = noise(client);
+    let (_, earlier) = after_advance(client, repository, index, &content)?;
+    let (update, _) = after_advance(client, repository, index, "common")?;
+    let path = ["", "file"][client.rng.index(2)];
+    let files = json!([{ "path": path, "source": format!("{earlier}:{path}") }]);
+    commit_changes(client, repository, update, &content, json!({ "files": files }))
+}
+
+pub fn apply_patch(client: &mut Client, repository: &Repository) -> Option<()> {
+    let index = client.rng.index(PRIVATE_REFS);
+    let (update, _) = after_advance(client, repository, index, "old\n")?;
+    let content = noise(client) + "\n";
+    let patch = format!("--- a/file\n+++ b/file\n@@ -1 +1 @@\n-old\n+{content}");
+    commit_changes(client, repository, update, &content, json!({ "patch": patch }))
+}
+
+/// Makes two private refs conflict, previews their merge, and squashes it with a resolution.
+pub fn resolve(client: &mut Client, repository: &Repository) -> Option<()> {
+    let index = client.rng.index(PRIVATE_REFS);
+    let (_, start) = after_advance(client, repository, index, "start")?;
+    let mut head = Update::of_nth_ref(client, repository, (index + 1) % PRIVATE_REFS)?;
+    let theirs = commit(client, Some(&start), "theirs").id;
+    head.new = Some(theirs.clone());
+    let (outcome, _) = send_push(client, repository, &head);
+    head.record(client, repository, outcome)?;
+    let (mut base, ours) = after_advance(client, repository, index, "ours")?;
+
+    let mut body = json!({ "base": base.reference, "head": theirs, "dry_run": true });
+    let url = client.content_url(repository, "merges");
+    let headers = [bearer(&repository.owner.write_token)];
+    let send = || http("POST", &url, &headers, Some(&body.to_string()));
+    let preview = client.request("API preview", Some(repository), send).json()?;
+    if preview["base_sha"] == ours && preview["conflicts"][0]["head"]["content"] != "theirs" {
+        client.report_loss(repository, &format!("the preview lacks the conflict: {preview}"));
+    }
+
+    let content = noise(client);
+    let Commit { id, message } = commit(client, Some(&ours), &content);
+    body = json!({
+        "base": base.reference,
+        "expected_head": ours,
+        "head": theirs,
+        "merge_method": "squash",
+        "files": [{ "path": "file", "content": content }],
+        "commit_message": message,
+        "committer": committer(),
+    });
+    base.new = Some(id);
+    request_update(client, repository, base, "POST", "merges", &body).map(drop)
+}
+
 /// Writes to a private ref, finds that write in the push log and reverts it.
 pub fn write_and_undo(client: &mut Client, repository: &Repository) -> Option<()> {
     let write = [pushed, written_through_api][client.rng.index(2)];
