@@ -60,6 +60,6 @@ fn tutorial_commits_merges_and_reads_back() {
         rest = found.unwrap_or_else(|| panic!("{excerpt:?} is missing from {printed}")).1;
     }
     let clone = root.join("site");
-    assert_eq!(git(&clone, &["ls-files"]), "README.md\ndocs/hello.md\ndocs/todo.md");
+    assert_eq!(git(&clone, &["ls-files"]), "app/greet.py\ndocs/usage.md");
     assert_eq!(git(&clone, &["log", "--merges", "--format=%an"]), "platform");
 }
