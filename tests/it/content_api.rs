@@ -32,6 +32,8 @@ fn reads_and_merges_equal_stock_git_and_resist_hostile_requests() {
     fixture.step("hostile", "names_are_never_options");
     fixture.step("hostile", "huge_file_is_streamed");
     fixture.step("hostile", "tree_bomb_is_truncated");
+    fixture.step("hostile", "small_requests_with_large_results");
+    fixture.step("hostile", "slow_patch_is_refused");
     fixture.finish();
 }
 
@@ -80,6 +82,52 @@ fn writes_are_ordinary_pushes_through_any_router() {
 }
 
 #[test]
+fn agents_search_preview_resolve_and_restore_without_a_clone() {
+    let mut fixture = Fixture::start(1, "");
+    for step in [
+        "search",
+        "preview_and_resolve",
+        "nothing_is_resolved_unseen",
+        "restore_move_and_delete",
+        "patches",
+        "writes_obey_attributes_and_rules",
+        "owner_usage",
+    ] {
+        fixture.step("no_clone", step);
+    }
+    fixture.finish();
+}
+
+#[test]
+fn programs_for_github_get_what_they_rely_on() {
+    let mut fixture = Fixture::start(1, "");
+    for step in [
+        "only_raw_text_has_a_charset",
+        "linked_readme_is_followed",
+        "one_etag_never_names_two_archives",
+        "file_is_written_at_its_own_url",
+        "rename_is_refused_as_such",
+        "fork_names_its_source",
+    ] {
+        fixture.step("like_github", step);
+    }
+    fixture.finish();
+}
+
+#[test]
+#[ignore = "runs with --full"]
+fn searches_diffs_previews_and_patches_equal_stock_git_for_random_histories() {
+    for (seed, format) in [("1", "sha1"), ("2", "sha256")] {
+        let mut fixture = Fixture::start(1, "");
+        fixture.set("SEED", seed);
+        fixture.set("OBJECT_FORMAT", format);
+        fixture.set("ROUNDS", if is_full_run() { "60" } else { "15" });
+        fixture.step("generated", "random_history");
+        fixture.finish();
+    }
+}
+
+#[test]
 fn forks_reveal_only_what_their_refs_reach() {
     let mut fixture = Fixture::start(1, "");
     fixture.step("forks", "nothing_leaks");
@@ -110,6 +158,12 @@ fn real_clients_work_and_responses_match_githubs_schema() {
     let mut fixture = Fixture::start(1, "");
     if has_python_modules("github") {
         fixture.step("libraries", "pygithub");
+    }
+    if has_python_modules("github3") {
+        fixture.step("libraries", "github3_py");
+    }
+    if has_node_package("@modelcontextprotocol/server-github") {
+        fixture.step("libraries", "mcp_server");
     }
     if has_node_package("@octokit/rest") {
         fixture.set("OCTOKIT_SCRIPT", &format!("{SCRIPTS}/octokit.mjs"));

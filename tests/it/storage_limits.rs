@@ -190,7 +190,15 @@ fn apply_with_confirmation(up: &LocalFleet) {
 async fn check_content_api(router: &str) {
     let client = http_client();
     let post = |path: &str| client.post(format!("{router}/api/v3/{path}"));
-    let requests: [(_, Value); 3] = [
+    let requests: [(_, Value); 5] = [
+        (
+            post("repos/acme/site/commits"),
+            json!({ "message": "restore", "files": [{ "path": "", "source": "HEAD:" }] }),
+        ),
+        (
+            post("repos/acme/site/commits"),
+            json!({ "message": "add", "patch": "--- /dev/null\n+++ b/new\n@@ -0,0 +1 @@\n+a\n" }),
+        ),
         (
             client.put(format!("{router}/api/v3/repos/acme/site/contents/new")),
             json!({ "message": "add", "content": "YQ==" }),

@@ -128,7 +128,19 @@ fn hostile_content_requests_stop_no_heartbeat_and_no_other_push() {
             Some(json!({ "branch": branch, "message": "m", "files": files })),
         ));
     }
+    for branch in ["allowed", "wide"] {
+        let preview = json!({ "base": branch, "head": "main", "dry_run": true });
+        let files = json!([{ "path": "copy", "source": format!("{branch}:") }]);
+        let patch = "--- /dev/null\n+++ b/new\n@@ -0,0 +1 @@\n+a\n";
+        requests.push(("merges".to_owned(), Some(preview)));
+        for (field, value) in [("files", files), ("patch", json!(patch))] {
+            let body = json!({ "branch": branch, "message": "m", field: value });
+            requests.push(("commits".to_owned(), Some(body)));
+        }
+    }
     let reads = [
+        "grep?ref=wide&pattern=absent",
+        "grep?pattern=((a{255}){255}){255}",
         "git/trees/wide?recursive=1",
         "commits/wide",
         "compare/main...wide",

@@ -7,8 +7,8 @@ import os
 import pathlib
 import random
 
-from harness import (ROUTERS, TIMEOUT, TOKENS, Client, Git, clone_url, import_repository, same,
-                     trued, wait_until)
+from harness import (DIFF, ROUTERS, TIMEOUT, TOKENS, Client, Git, clone_url, import_repository,
+                     same, trued, wait_until)
 
 # fixture.rs hides this branch.
 HIDDEN = "refs/heads/embargo"
@@ -77,12 +77,26 @@ def ways_to_read(name, change):
     for path in [f"/git/commits/{change.commit}", f"/commits/{change.commit}",
                  f"/git/trees/{change.tree}", f"/git/blobs/{change.blob}",
                  f"/contents/file?ref={change.commit}", f"/compare/main...{change.commit}",
-                 f"/tarball/{change.commit}"]:
+                 f"/tarball/{change.commit}", f"/grep?pattern=line&ref={change.commit}"]:
         response = api.send("GET", path)
         if response.status == 302:
             response = api.send("GET", response.headers["location"])
         results[path] = response.expect(200, 404, 422).status == 200
+    diff = api.send("GET", f"/commits/{change.commit}", headers=DIFF)
+    results["diff"] = diff.expect(200, 404).status == 200
+    body = {"base": "main", "head": change.commit, "dry_run": True}
+    preview = api.using("writer").send("POST", "/merges", body)
+    results["preview"] = preview.expect(200, 404).status == 200
     return results
+
+
+def assert_not_copied(api, revision, blob):
+    """A binary patch without data makes git look for the blob."""
+    by_id = (f"diff --git a/x b/x\nnew file mode 100644\nindex {'0' * 40}..{blob}\n"
+             "Binary files /dev/null and b/x differ\n")
+    for changes in [{"files": [{"path": "x", "source": f"{revision}:file"}]},
+                    {"files": [{"path": "", "source": f"{revision}:"}]}, {"patch": by_id}]:
+        api.send("POST", "/commits", {"message": "m", **changes}).expect(404, 422)
 
 
 def assert_absent(name, changes):
@@ -90,6 +104,7 @@ def assert_absent(name, changes):
         leaks = [way for way, works in ways_to_read(name, change).items() if works]
         same(leaks, [], f"{name} reveals what was {what}")
         Client(f"/repos/acme/{name}").branch("stolen", change.commit).expect(404, 422)
+        assert_not_copied(Client(f"/repos/acme/{name}"), change.commit, change.blob)
         for replica in replicas(name):
             for oid in [change.commit, change.tree, change.blob]:
                 stored = Git(replica).run("cat-file", "-e", oid, check=False).returncode == 0
@@ -145,6 +160,13 @@ def nothing_leaks():
     same(parent.get(f"/git/tags/{tag}")["message"], "secret\n")
     first.send("GET", f"/git/tags/{tag}").expect(404)
     parent.send("GET", "/git/trees/embargo:").expect(404)
+    for name in ["embargo", HIDDEN, secrets["hidden"].commit[:12]]:
+        parent.send("GET", f"/grep?pattern=line&ref={name}").expect(404)
+        for path in [f"/commits/{name}", f"/compare/{name}...main"]:
+            parent.send("GET", path, headers=DIFF).expect(404)
+        for sides in [{"base": "main", "head": name}, {"base": name, "head": "main"}]:
+            parent.send("POST", "/merges", {**sides, "dry_run": True}).expect(404)
+        assert_not_copied(parent, name, "1" * 40)
     parent.send("PATCH", "", {"default_branch": "embargo"}).expect(422)
 
     same(fork("first", "single", default_branch_only=True).refs(),

@@ -21,6 +21,7 @@ import urllib.parse
 ROUTERS = os.environ["ROUTERS"].split()
 TOKENS = json.loads(os.environ["TOKENS"])
 RAW = "application/vnd.github.raw+json"
+DIFF = {"Accept": "application/vnd.github.diff"}
 TIMEOUT = 180
 
 

@@ -1,11 +1,14 @@
 """Requests and repositories that try to learn, run or exhaust something."""
 
+import base64
 import os
 import re
 import urllib.parse
+import zlib
 
-from harness import RAW, Client, Git, create, encode, import_repository, same
+from harness import DIFF, RAW, Client, Git, create, encode, import_repository, same
 from inputs import declared_fields
+from no_clone import creation, edit, grep, patch, refused
 
 MIB = 1 << 20
 
@@ -62,7 +65,7 @@ def names_are_never_options():
     routes = ["/commits/{}", "/commits?sha={}", "/git/commits/{}", "/git/trees/{}", "/git/blobs/{}",
               "/branches/{}", "/git/ref/{}", "/readme?ref={}", "/contents/README.md?ref={}",
               "/contents/{}", "/compare/{}...main", "/compare/main...{}", "/tarball/{}",
-              "/git/tags/{}", "/git/trees/{}:", "/git/trees/main:{}"]
+              "/grep?pattern=a&ref={}", "/git/tags/{}", "/git/trees/{}:", "/git/trees/main:{}"]
     for name in names:
         quoted = urllib.parse.quote(name, safe="")
         for route in routes:
@@ -71,6 +74,9 @@ def names_are_never_options():
             response = api.send("GET", f"/commits?{field}={quoted}").expect(200, 400, 404, 422)
             assert response.status != 200 or response.json() == [], (field, name)
         api.send("POST", "/merges", {"base": "main", "head": name}).expect(404, 422)
+        api.send("POST", "/merges", {"base": name, "head": "main", "dry_run": True}).expect(404, 422)
+        api.send("GET", f"/commits/{quoted}", headers=DIFF).expect(400, 404, 422)
+        edit(api, {"path": "copy", "source": f"{name}:README.md"}).expect(404, 422)
         api.branch("new", name).expect(404, 422)
     for path in [".git/config", "a/.GIT/x", "../x", "a/../x", "a//b", "a\0b", "README.md/x", ""]:
         api.commit("main", {path: "x"}).expect(409, 422)
@@ -133,3 +139,42 @@ def tree_bomb_is_truncated():
     tree = api.get("/git/trees/main?recursive=1")
     assert tree["truncated"] and 0 < len(tree["tree"]) <= 100_000, len(tree["tree"])
     same(api.raw("/contents/1/2/3/4/5/6/7/8/9"), b"boom\n")
+
+
+def small_requests_with_large_results():
+    api = create("growing")
+    copies = [{"path": f"{number}", "source": "main:"} for number in range(1000)]
+    edit(api, *copies).expect(201)
+    # Each copy is small, and each commit doubles the tree.
+    for _ in range(12):
+        response = edit(api, *copies[:100]).expect(201, 422)
+        if response.status == 422:
+            break
+    response.expect(422)
+    assert grep(api, "growing").expect(200).json()["truncated"]
+
+    api = create("demanding")
+    lines = "".join(f"{number}\n" for number in range(1_100_000))
+    api.commit("main", {"lines": lines}).expect(201)
+    refused(api.send("GET", "/commits/main", headers=DIFF), "the diff is too large")
+    before = api.refs()
+    for pattern in ["((a{255}){255}){255}", "(" * 2000 + "a" + ")" * 2000 + "{32767}", "(a*)*\\1b"]:
+        grep(api, pattern).expect(422)
+
+    data = zlib.compress(bytes(64))
+    encoded = chr(ord("A") + len(data) - 1) + base64.b85encode(data, pad=True).decode()
+    inflating = (f"diff --git a/x b/x\nnew file mode 100644\nindex {'0' * 40}..{'1' * 40}\n"
+                 f"GIT binary patch\nliteral {40 << 30}\n{encoded}\n\n")
+    copying = "".join(f"diff --git a/lines b/{number}\ncopy from lines\ncopy to {number}\n"
+                      for number in range(900))
+    for text in [inflating, copying, creation("a/" * 20_000 + "x"), creation("x", "y" * (8 << 20))]:
+        patch(api, text).expect(422)
+    same(api.refs(), before)
+
+
+def slow_patch_is_refused():
+    """Git compares the hunk at every line, and writes nothing until it is done."""
+    api = create("slow")
+    api.commit("main", {"file": "a\n" * 4_000_000}).expect(201)
+    hunk = "@@ -2,40002 +2,40002 @@\n" + " a\n" * 40_000 + "-b\n+c\n a\n"
+    refused(patch(api, f"--- a/file\n+++ b/file\n{hunk}"), "more than 60 s")

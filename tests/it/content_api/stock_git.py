@@ -7,6 +7,7 @@ import os
 import tarfile
 import zipfile
 
+import generated
 import history
 from harness import Git, import_repository, quote, run, same
 
@@ -316,6 +317,7 @@ def own_history():
     commits = git("rev-list", "main").split()
     for sha in sample(commits, 5 + count // 20):
         check_commit(git, api, sha)
+    generated.check_own_history(git, api, sample(commits[:-1], 3 + count // 40))
     check_comparison(git, api, commits[:10][-1], "main")
     check_archives(git, api, "main")
     for sha in git("rev-list", "--merges", "main").split()[:1 + count // 50]:
