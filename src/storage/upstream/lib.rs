@@ -80,6 +80,18 @@ pub struct RemoteRefs {
     pub refs: BTreeMap<Vec<u8>, String>,
 }
 
+/// The upstream has answered, and lacks the repository or denies access to it.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct Denied(String);
+
+/// Whether `ssh` itself reports that it has not reached the server. Servers word a denial in many
+/// ways, so every other failure counts as one.
+fn is_ssh_outage(stderr: &str) -> bool {
+    let starts = ["ssh: ", "kex_exchange_identification: ", "client_loop: ", "Connection "];
+    stderr.lines().any(|line| starts.iter().any(|start| line.starts_with(start)))
+}
+
 impl RemoteRefs {
     /// Parses the output of `git ls-remote --symref`.
     fn parse(output: &[u8]) -> Self {
@@ -127,8 +139,19 @@ impl Upstream {
     ///
     /// # Errors
     /// Fails if SSH credentials are incomplete, or if an HTTP upstream is unreachable, rejects the
-    /// credentials or redirects to another host.
+    /// credentials ([`Denied`]) or redirects to another host.
     pub async fn connect(
+        url: &UpstreamUrl,
+        credentials: Credentials,
+        options: UpstreamOptions,
+    ) -> anyhow::Result<Self> {
+        Self::connect_below("", url, credentials, options).await
+    }
+
+    /// Like [`Self::connect`], but follows only redirects to paths that start with `directory`,
+    /// which has no leading slash.
+    pub async fn connect_below(
+        directory: &str,
         url: &UpstreamUrl,
         credentials: Credentials,
         options: UpstreamOptions,
@@ -138,17 +161,20 @@ impl Upstream {
         let mut upstream =
             Self { url: url.clone(), credentials, options, connector, settings: Vec::new(), files };
         if let Location::Http(url) = &url.location {
-            upstream.url = upstream.resolve_redirects(url).await?;
+            upstream.url = upstream.resolve_redirects(url, directory).await?;
         }
         upstream.settings = upstream.transport_settings().await?;
         Ok(upstream)
     }
 
-    /// Lists the upstream's refs and HEAD.
+    /// Lists the upstream's refs and HEAD. Over SSH, this is the first call to return [`Denied`].
     pub async fn list_refs(&self) -> anyhow::Result<RemoteRefs> {
         let command = self.command(None, &["ls-remote", "--symref", "--", self.url.as_str()]);
         let output = command.run(b"", MAX_LISTING, QUERY_TIMEOUT, &self.options.cancel).await?;
-        self.check_output(&output)?;
+        let has_answered =
+            matches!(self.url.location, Location::Ssh(_)) && !is_ssh_outage(&output.stderr);
+        self.check_output(&output)
+            .map_err(|error| if has_answered { Denied(error.to_string()).into() } else { error })?;
         let mut listing = RemoteRefs::parse(&output.stdout);
         if listing.format.is_none() {
             listing.format = self.advertised_format().await?;
@@ -338,7 +364,7 @@ impl Upstream {
     }
 
     /// Returns the repository's URL after redirects. Git cannot restrict redirects to one host.
-    async fn resolve_redirects(&self, url: &Url) -> anyhow::Result<UpstreamUrl> {
+    async fn resolve_redirects(&self, url: &Url, directory: &str) -> anyhow::Result<UpstreamUrl> {
         let mut url = advertisement_url(url)?;
         for _ in 0..=MAX_REDIRECTS {
             let response = self.request_advertisement(&url).await?;
@@ -346,9 +372,17 @@ impl Upstream {
             if let Some(target) = redirect_target(&response) {
                 ensure!(
                     is_same_server(&url, &target),
-                    "the upstream redirects to another host or port ({}); if you trust it, use \
-                     its URL",
-                    self.redact(&target.origin().ascii_serialization())
+                    Denied(format!(
+                        "the upstream redirects to another host or port ({}); if you trust it, \
+                         use its URL",
+                        self.redact(&target.origin().ascii_serialization())
+                    ))
+                );
+                // Forges ignore case.
+                let path = target.path().trim_start_matches('/').to_ascii_lowercase();
+                ensure!(
+                    path.starts_with(&directory.to_ascii_lowercase()),
+                    Denied(format!("the upstream redirects away from {directory}"))
                 );
                 url = target;
                 continue;
@@ -359,14 +393,17 @@ impl Upstream {
                 status @ (StatusCode::UNAUTHORIZED
                 | StatusCode::FORBIDDEN
                 | StatusCode::NOT_FOUND) => {
-                    bail!("the upstream returned {status}; check the URL and the credentials")
+                    let hint = "check the URL and the credentials";
+                    bail!(Denied(format!("the upstream returned {status}; {hint}")))
                 }
                 status => bail!("the upstream returned {status}"),
             }
 
             url.set_query(None);
             let base = url.as_str().strip_suffix("/info/refs");
-            let base = base.context("the upstream redirects to a page that is not a repository")?;
+            let base = base.ok_or_else(|| {
+                Denied("the upstream redirects to a page that is not a repository".to_owned())
+            })?;
             return Ok(base.parse()?);
         }
         bail!("the upstream redirects more than {MAX_REDIRECTS} times")
