@@ -112,6 +112,10 @@ impl BranchRule {
             }
             _ => {}
         }
+        self.objection_to_loss(command)
+    }
+
+    fn objection_to_loss(&self, command: &RefCommand) -> Option<String> {
         if command.new.is_none() && !self.allow_deletion {
             return Some("forbids deletion".to_owned());
         }
@@ -251,6 +255,18 @@ pub enum RuleVerdict {
 impl RepositoryRules {
     pub fn is_empty(&self) -> bool {
         self.rules.is_empty()
+    }
+
+    /// Like [`Self::check`], only against rewriting and deletion, and whoever makes the change.
+    pub fn check_history(&self, command: &RefCommand) -> RuleVerdict {
+        let covering = || self.rules.iter().filter(|rule| rule.protects(&command.name.0));
+        if let Some(objection) = covering().find_map(|rule| rule.objection_to_loss(command)) {
+            return RuleVerdict::Denied(objection);
+        }
+        match covering().find(|rule| is_move(command) && !rule.allow_force_push) {
+            Some(rule) => RuleVerdict::FastForwardOnly { rule: rule.name.clone() },
+            None => RuleVerdict::Allowed,
+        }
     }
 
     pub fn protects(&self, name: &RefName) -> bool {

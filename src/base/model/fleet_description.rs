@@ -9,6 +9,7 @@ use crate::Timestamp;
 use crate::branch_rules::BranchRules;
 use crate::exception::Exception;
 use crate::labels::Labels;
+use crate::mirror::MirroredPrefix;
 use crate::recovery_key::Sealed;
 use crate::revision::DefinitionFiles;
 
@@ -37,6 +38,9 @@ pub struct FleetPolicy {
     pub fileservers: BTreeMap<String, DescribedFileserver>,
     /// The seed of the SSH host keys, once a router has created it.
     pub ssh_host_key: Option<Sealed>,
+    /// Omitted if empty, so that 0.1 can recover a fleet that has none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub mirrored_prefixes: Vec<MirroredPrefix>,
 }
 
 /// What placement knows about a fileserver from its operators.

@@ -132,6 +132,8 @@ keyword_enum!(
         UsageChanged = "usage-changed",
         /// An operator requested a scrub, a purge, a backup, an adoption or a mirror's pull.
         Requested = "requested",
+        /// A client waits for a mirror. Every goal that pulls on `requested` also has it.
+        MirrorRead = "mirror-read",
         /// An attempt succeeded on one of the goal's findings, or on a repository that has one.
         RepairFinished = "repair-finished",
     }

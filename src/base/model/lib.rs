@@ -31,6 +31,7 @@ pub mod keyword;
 pub mod labels;
 pub mod lfs;
 pub mod mirror;
+mod mirror_settings;
 mod object_format;
 pub mod operator;
 pub mod permissions;

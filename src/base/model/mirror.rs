@@ -5,46 +5,27 @@ use crate::push::{HEAD, RefListing};
 use crate::refname::{self, NewNameError};
 use crate::wire::push::{RefCommand, RefName};
 use serde::{Deserialize, Serialize};
-use std::borrow::Borrow;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-/// The patterns of a mirror's refs. Stored with spaces between them, which no ref name contains.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct RefPatterns(String);
+mod freshness;
+mod prefix;
 
-impl RefPatterns {
-    const SEPARATOR: &str = " ";
+pub use crate::mirror_settings::{MirrorSettings, RefPatterns, is_valid_pattern, matches_pattern};
+pub use freshness::{PullState, ReadStep, WAIT_LIMIT};
+pub use prefix::{MirroredPrefix, split_url};
 
-    /// Each pattern must satisfy [`is_valid_pattern`].
-    pub fn new(patterns: &[impl Borrow<str>]) -> Self {
-        Self(patterns.join(Self::SEPARATOR))
+crate::keyword_enum!(
+    /// Why a mirror no longer is what its upstream has.
+    MirrorHold, "mirror hold" {
+        /// A branch rule keeps refs that the upstream has rewritten or deleted.
+        Rule = "rule",
+        /// The upstream is empty or shares no history with the mirror, so it may be another
+        /// repository with other readers. Only an admin ends this.
+        Replaced = "replaced",
+        /// The upstream refuses the pulls, so nothing shows whether it is the same repository.
+        Denied = "denied",
     }
-
-    pub fn iter(&self) -> impl Iterator<Item = &str> {
-        self.0.split(Self::SEPARATOR)
-    }
-
-    /// Returns whether any pattern matches a ref.
-    pub fn matches(&self, name: &[u8]) -> bool {
-        self.iter().any(|pattern| matches_pattern(pattern, name))
-    }
-
-    /// Returns the stored form.
-    pub fn as_str(&self) -> &str {
-        &self.0
-    }
-}
-
-impl Default for RefPatterns {
-    fn default() -> Self {
-        Self::new(&["refs/heads/*", "refs/tags/*"])
-    }
-}
-
-crate::column_type!(RefPatterns as String {
-    encode: |patterns| patterns.0.clone(),
-    decode: |stored| Ok(Self(stored)),
-});
+);
 
 /// Credentials for a mirror's upstream. The API accepts them but never returns them.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
@@ -72,21 +53,6 @@ impl std::fmt::Debug for MirrorCredentials {
 pub struct MirrorSecret {
     pub url: String,
     pub credentials: MirrorCredentials,
-}
-
-/// Returns whether `pattern` is a full ref name with at most one `*`.
-pub fn is_valid_pattern(pattern: &str) -> bool {
-    refname::is_valid_ref(pattern.replacen('*', "x", 1).as_bytes())
-}
-
-/// Returns whether a ref matches a pattern. As in a refspec, `*` also matches slashes.
-pub fn matches_pattern(pattern: &str, name: &[u8]) -> bool {
-    match pattern.split_once('*') {
-        Some((prefix, suffix)) => name
-            .strip_prefix(prefix.as_bytes())
-            .is_some_and(|rest| rest.ends_with(suffix.as_bytes())),
-        None => name == pattern.as_bytes(),
-    }
 }
 
 /// Returns whether a pull skips a ref that the mirror lacks, because its name is too costly.
@@ -155,6 +121,24 @@ pub fn plan_pull(
         commands.push(command(&RefName(HEAD.to_vec()), Some(target)));
     }
     Ok(commands)
+}
+
+/// Removes the commands for `kept` refs from a pull, and those that depend on them.
+pub fn without_refs(commands: &mut Vec<RefCommand>, kept: &[RefName]) {
+    let kept: BTreeSet<&[u8]> = kept.iter().map(|name| name.0.as_slice()).collect();
+    let above: BTreeSet<&[u8]> = kept.iter().flat_map(|name| refname::ancestors(name)).collect();
+    let collides = |name: &[u8]| {
+        above.contains(name) || refname::ancestors(name).any(|above| kept.contains(above))
+    };
+    commands.retain(|command| !kept.contains(&*command.name.0) && !collides(&command.name.0));
+
+    // `HEAD` cannot move to a branch that is not created, and its old branch must then stay.
+    let has_no_target = |command: &RefCommand| matches!(&command.new, Some(RefTarget::Symbolic(to)) if collides(to.as_bytes()));
+    if let Some(position) = commands.iter().position(has_no_target)
+        && let Some(RefTarget::Symbolic(old)) = commands.remove(position).old
+    {
+        commands.retain(|command| command.new.is_some() || command.name.0 != old.as_bytes());
+    }
 }
 
 fn check_not_emptied(

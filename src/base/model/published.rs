@@ -107,6 +107,8 @@ pub const PUBLISHED: &[Relation] = &[
     internal("lfs_objects", REPOSITORY, "The table behind lfs_details"),
     internal("live_candidates", REPOSITORY, "Repositories that may have a redundancy problem"),
     internal("maintenance_leases", FILESERVER, "Permissions to stop a fileserver"),
+    internal("mirror_holds", REPOSITORY, "Changes of an upstream that a mirror has not followed"),
+    internal("mirror_lookups", NONE, "Names that clients want to be mirrored"),
     internal("mirrors", REPOSITORY, "The table behind mirror_status"),
     internal("observations", FILESERVER, "Whether each router can reach a fileserver"),
     internal("owners", &["owner"], "Storage used by each owner, without pending changes"),
@@ -134,7 +136,7 @@ pub const PUBLISHED: &[Relation] = &[
 ];
 
 /// Tables that only trued reads, such as keys, passwords and migration metadata.
-pub const PRIVATE: [&str; 20] = [
+pub const PRIVATE: [&str; 21] = [
     "_sqlx_migrations",
     "bases",
     "branch_rules",
@@ -147,6 +149,7 @@ pub const PRIVATE: [&str; 20] = [
     "goals_role",
     "leases",
     "mirror_credentials",
+    "mirrored_prefixes",
     "request_minutes",
     "revision_files",
     "revisions",

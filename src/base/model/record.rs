@@ -11,7 +11,7 @@ use crate::Timestamp;
 use crate::fleet::MAX_REPLICATION_FACTOR;
 use crate::id::RepositoryId;
 use crate::labels::Labels;
-use crate::recovery_key::Sealed;
+use crate::mirror_settings::MirrorSettings;
 
 /// Why a repository whose record was lost only serves reads.
 pub const UNRECORDED_REFUSAL: &str = "the repository's labels and settings are unknown because \
@@ -47,12 +47,12 @@ pub struct RepositoryRecord {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecordedMirror {
-    pub url: String,
-    /// Patterns of the mirrored refs, separated by spaces.
-    pub refs: String,
-    pub interval_ms: i64,
+    #[serde(flatten)]
+    pub settings: MirrorSettings,
     pub created_at: Timestamp,
-    pub credentials: Option<Sealed>,
+    /// The reason of its hold of the kind `replaced`. A pull finds the other kinds again.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replaced: Option<String>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -108,7 +108,7 @@ impl RepositoryRecord {
     /// invalid. Drops a mirror's credentials, which could pull into a forger's repository.
     pub fn distrusted(mut self) -> Option<Self> {
         if let Some(mirror) = &mut self.mirror {
-            mirror.credentials = None;
+            mirror.settings.credentials = None;
         }
         let is_valid = (1..i64::MAX / 2).contains(&self.version)
             && (1..=MAX_REPLICATION_FACTOR).contains(&self.replication_factor)

@@ -303,7 +303,8 @@ impl Step {
                 placement: None,
             },
             Self::PullMirror => StepProperties {
-                subject: Some(SubjectKind::Repository),
+                // A repository, or as a key the name of one that is not mirrored yet.
+                subject: None,
                 outlives_repository: false,
                 runs_on_worker: true,
                 depends_on_policy: true,

@@ -62,6 +62,8 @@ pub struct Conditions {
     pub is_removed: bool,
     /// The URL that it mirrors.
     pub upstream: Option<String>,
+    /// The mirrored prefix that covers the new name, unless the repository mirrors that name.
+    pub mirrored_prefix: Option<String>,
     /// The reason of a storage limit's finding.
     pub storage_limit: Option<String>,
     /// Whether a branch rule covers it. Needed only for [`Actor::Operator`].
@@ -136,6 +138,11 @@ pub fn decide<T: Target>(
                 Actor::Client | Actor::Server => return Err(Refusal::invalid(why)),
             }
         }
+    }
+    if let Some(prefix) = &conditions.mirrored_prefix {
+        return Err(Refusal::forbidden(format!(
+            "the names {prefix}* are reserved for mirrors: create the repository at their upstream"
+        )));
     }
     if conditions.is_removed && !matches!(write, Restore | Undelete | Configure) {
         return Err(Refusal::removed());

@@ -52,6 +52,16 @@ fn every_kind_of_write_meets_every_condition() {
 }
 
 #[test]
+fn nobody_takes_a_name_below_a_mirrored_prefix() {
+    let reserved = Conditions { mirrored_prefix: Some("a/".to_owned()), ..Conditions::default() };
+    for write in std::iter::successors(Some(Create), |write| row(*write).0) {
+        for (actor, _) in ACTORS {
+            assert!(decide(write, actor, "a/b".to_owned(), &reserved).is_err(), "{write:?}");
+        }
+    }
+}
+
+#[test]
 fn new_names_are_valid_and_outside_the_api() {
     let is_allowed =
         |name: &str| decide(Create, Actor::Admin, name.to_owned(), &Conditions::default()).is_ok();
