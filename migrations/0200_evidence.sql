@@ -59,6 +59,48 @@ ALTER TABLE fleet_settings ADD COLUMN max_utilization BIGINT NOT NULL DEFAULT 90
 -- Set if the row records that a goal raised a replication factor, which costs no budget.
 ALTER TABLE destructive_actions ADD COLUMN raised_to BIGINT;
 
+-- Whether a router lets anonymous clients read. NULL until it has said so.
+ALTER TABLE components ADD COLUMN anonymous_reads BOOLEAN;
+
+-- How old the last pull may be before a read waits for another. NULL for no limit.
+ALTER TABLE mirrors ADD COLUMN max_staleness_ms BIGINT;
+-- Whether pulls obey the branch rules against rewriting and deletion.
+ALTER TABLE mirrors ADD COLUMN protected BOOLEAN NOT NULL DEFAULT FALSE;
+-- When an operator or a webhook last requested a pull.
+ALTER TABLE mirrors ADD COLUMN requested_at BIGINT;
+-- Since when readers have wanted a pull. It means nothing once pulled_at has reached it.
+ALTER TABLE mirrors ADD COLUMN awaited_since BIGINT;
+-- Whether an admin lets the next pull ignore the mirror's holds.
+ALTER TABLE mirrors ADD COLUMN accepted BOOLEAN NOT NULL DEFAULT FALSE;
+
+-- Where pulls have found that a mirror no longer is what its upstream has.
+CREATE TABLE mirror_holds (
+    repository_id BIGINT NOT NULL REFERENCES mirrors (repository_id) ON DELETE CASCADE,  -- mirror
+    kind          TEXT NOT NULL,  -- rule, replaced or denied
+    reason        TEXT NOT NULL,  -- what the pull found
+    PRIMARY KEY (repository_id, kind)
+);
+
+-- Names whose repositories are mirrored on their first read, with the settings of those mirrors.
+CREATE TABLE mirrored_prefixes (
+    prefix           TEXT PRIMARY KEY,  -- in lower case; empty, or ends with a slash
+    url              TEXT NOT NULL,     -- what replaces the prefix in an upstream's URL
+    refs             TEXT NOT NULL,     -- as in mirrors
+    interval_ms      BIGINT NOT NULL,   -- as in mirrors
+    max_staleness_ms BIGINT,            -- as in mirrors
+    protected        BOOLEAN NOT NULL,  -- as in mirrors
+    credentials      TEXT               -- sealed with the recovery key
+);
+
+-- Names below a mirrored prefix that a client has just asked for, and that no repository has.
+CREATE TABLE mirror_lookups (
+    name          TEXT PRIMARY KEY,  -- in lower case
+    requested_at  BIGINT NOT NULL,   -- request time
+    answered_at   BIGINT,            -- when a worker had asked the upstream
+    object_format TEXT,              -- the upstream's, if it has the repository
+    error         TEXT               -- why the upstream did not say whether it has
+);
+
 -- The properties of repair steps, which `trued migrate` copies from the binary.
 CREATE TABLE steps (
     name                TEXT PRIMARY KEY,
@@ -294,10 +336,14 @@ CREATE VIEW lfs_details AS
 --- - `due_at`: when the next pull is due. It stays in the past until a pull succeeds
 --- - `pulled_at`, `error`: start of the last successful pull, and why a later one failed
 --- - `refusal`: why a storage limit keeps the mirror from being pulled, or NULL
+--- - `max_staleness_ms`: how old the last pull may be before a read waits for another, or NULL
+--- - `awaited_since`: since when readers have wanted a pull that has not succeeded, or NULL
 CREATE VIEW mirror_status AS
   SELECT m.repository_id, p.name AS repository, p.owner, m.url, m.created_at AS mirrored_since,
          m.due_at, m.pulled_at, m.error,
-         (SELECT r.reason FROM repository_refusals r WHERE r.repository_id = p.id) AS refusal
+         (SELECT r.reason FROM repository_refusals r WHERE r.repository_id = p.id) AS refusal,
+         m.max_staleness_ms,
+         CASE WHEN m.awaited_since > COALESCE(m.pulled_at, 0) THEN m.awaited_since END AS awaited_since
     FROM mirrors m
     JOIN repositories p ON p.id = m.repository_id
    WHERE p.removed_at IS NULL;

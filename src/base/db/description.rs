@@ -16,6 +16,7 @@ use trued_runtime::recovery_key::{Opened, Purpose, RecoveryKeys, Unauthentic};
 use crate::access::secrets::{self, Secret};
 use crate::policy::{branch_rules, exceptions};
 use crate::reconcile::{recovery_hold, revisions};
+use crate::storage::mirrors::prefixes;
 use crate::{Database, DatabaseError, Result};
 
 /// How often a reader starts over because of a concurrent change.
@@ -154,8 +155,14 @@ impl Describer<'_> {
             let mut exceptions = exceptions::all(self.db).await?;
             exceptions.retain(|exception| exception.effect.kind() != ExceptionKind::Debug);
             let fileservers = fileservers(self.db).await?;
-            let policy =
-                FleetPolicy { exceptions, fileservers, ssh_host_key, ..FleetPolicy::default() };
+            let mirrored_prefixes = prefixes::all(self.db).await?;
+            let policy = FleetPolicy {
+                exceptions,
+                fileservers,
+                ssh_host_key,
+                mirrored_prefixes,
+                ..FleetPolicy::default()
+            };
 
             let inputs = json!([key, state.revision, state.rules_version, policy]).to_string();
             let digest = blake3::hash(inputs.as_bytes()).to_hex().to_string();

@@ -10,6 +10,7 @@ use trued_model::write_gate::{Actor, Conditions, Permit, Write, decide};
 use crate::policy::branch_rules;
 use crate::reconcile::recovery_hold;
 use crate::serving::pushes;
+use crate::storage::mirrors::prefixes;
 use crate::storage::repositories;
 use crate::topology::labels::{self, LabelOwner};
 use crate::{Database, Result};
@@ -37,6 +38,18 @@ pub async fn permit_name(
     name: &str,
     existing: Option<RepositoryId>,
 ) -> Result<Decision<String>> {
+    permit_mirror_name(db, write, actor, name, existing, None).await
+}
+
+/// Like [`permit_name`], for a new repository that may mirror `upstream` from the start.
+pub async fn permit_mirror_name(
+    db: &Database,
+    write: Write,
+    actor: Actor,
+    name: &str,
+    existing: Option<RepositoryId>,
+    upstream: Option<&str>,
+) -> Result<Decision<String>> {
     // An invalid name must not reach the database.
     if let Err(refusal) = decide(write, actor, name.to_owned(), &Conditions::default()) {
         return Ok(Err(refusal));
@@ -60,6 +73,11 @@ pub async fn permit_name(
     let (storage_limit, last_holder): (_, Option<RepositoryId>) =
         db.read(sql).bind(&owner).bind(name).fetch_one().await?;
     conditions.storage_limit = storage_limit;
+    let upstream = upstream.or(conditions.upstream.as_deref());
+    conditions.mirrored_prefix = prefixes::covering(db, name)
+        .await?
+        .filter(|found| upstream.is_none() || found.url_of(name).as_deref() != upstream)
+        .map(|found| found.prefix);
     // Its clients still use the name, and trust what they get from it.
     if actor == Actor::Operator
         && let Some(id) = last_holder.filter(|id| Some(*id) != existing)

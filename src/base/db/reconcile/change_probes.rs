@@ -117,6 +117,18 @@ const PROBES: &str = r"/* change_probes::poll */
                       WHERE newest.replica_count < newest.replication_factor
                         AND newest.created_at > $1)
        UNION ALL
+      SELECT 'mirror-read'
+       WHERE EXISTS (SELECT 1
+                       FROM (SELECT awaited_since
+                               FROM mirrors
+                              WHERE due_at <= (SELECT now FROM clock)
+                              ORDER BY due_at DESC
+                              LIMIT 1000) due
+                      WHERE due.awaited_since > $1)
+          OR EXISTS (SELECT 1
+                       FROM (SELECT requested_at, answered_at FROM mirror_lookups LIMIT 1000) l
+                      WHERE l.requested_at > $1 AND l.answered_at IS NULL)
+       UNION ALL
       -- Whoever changes the record of a repository requests a backup of it.
       SELECT 'requested'
        WHERE EXISTS (SELECT 1 FROM fleet_settings WHERE backup_store IS NOT NULL)

@@ -36,6 +36,9 @@ pub struct Route {
     /// Whether the route comes from a router's cache because the database is down. Its replicas
     /// may then have missed pushes.
     pub is_fallback: bool,
+    /// Routers of 0.1 omit this in the routing map.
+    #[serde(default)]
+    pub is_mirror: bool,
 }
 
 impl Route {
@@ -50,6 +53,7 @@ impl Route {
             version_ahead: None,
             voter_count: 0,
             is_fallback: false,
+            is_mirror: false,
         }
     }
 }
@@ -79,6 +83,7 @@ struct RouteRow {
     refs: Option<RefState>,
     voter_count: u32,
     has_git_namesake: bool,
+    is_mirror: bool,
     in_sync: bool,
     /// The replica's version, if it is ahead of the database.
     version_ahead: Option<i64>,
@@ -97,6 +102,7 @@ impl<R: EngineRow> sqlx::FromRow<'_, R> for RouteRow {
             voter_count: row.read_u32("voter_count")?,
             in_sync: in_sync == Some(true),
             has_git_namesake: row.read("has_git_namesake")?,
+            is_mirror: row.read("is_mirror")?,
             version_ahead: row.read("version_ahead")?,
             replica: replica_from_row(row)?,
         })
@@ -113,6 +119,8 @@ pub async fn by_name(db: &Database, name: &str, fallback: &str) -> Result<Option
                         FROM repositories n
                        WHERE n.name = r.name || '.git' AND n.removed_at IS NULL)
                        IS NOT NULL AS has_git_namesake,
+                     (SELECT m.repository_id FROM mirrors m WHERE m.repository_id = r.id)
+                       IS NOT NULL AS is_mirror,
                      (SELECT l.version
                         FROM replicas_ahead l
                        WHERE l.repository_id = r.id
@@ -141,6 +149,7 @@ pub async fn by_name(db: &Database, name: &str, fallback: &str) -> Result<Option
     let version_ahead = rows.iter().filter_map(|row| row.version_ahead).max();
     let mut route = Route {
         has_git_namesake: first.has_git_namesake,
+        is_mirror: first.is_mirror,
         refs: first.refs,
         version_ahead,
         voter_count: first.voter_count,
@@ -160,7 +169,7 @@ pub async fn by_name(db: &Database, name: &str, fallback: &str) -> Result<Option
 /// name.
 ///
 /// A former name belongs to the last repository that had it, and resolves to `None` if that one was
-/// removed.
+/// removed. Below a mirrored prefix, it belongs to the upstream's repository.
 pub async fn resolve(db: &Database, name: &str, fallback: &str) -> Result<Option<Route>> {
     if let Some(route) = by_name(db, name, fallback).await? {
         return Ok(Some(route));
@@ -172,6 +181,9 @@ pub async fn resolve(db: &Database, name: &str, fallback: &str) -> Result<Option
               SELECT id, name
                 FROM repositories
                WHERE removed_at IS NULL
+                 AND NOT EXISTS (SELECT 1
+                                   FROM mirrored_prefixes
+                                  WHERE substr(lower($1), 1, length(prefix)) = prefix)
                  AND id = COALESCE((SELECT repository_id
                                       FROM former_names
                                      WHERE name = $1

@@ -1,9 +1,15 @@
 //! Pull mirrors: their upstreams, credentials, schedules and last results.
 
+pub mod holds;
+pub mod lookups;
+pub mod prefixes;
+pub mod reads;
+
 use std::time::Duration;
 
+use trued_model::attempt::Attempt;
 use trued_model::id::RepositoryId;
-use trued_model::mirror::RefPatterns;
+use trued_model::mirror::{MirrorSettings, RefPatterns};
 use trued_model::recovery_key::Sealed;
 use trued_model::write_gate::Permit;
 use trued_model::{Millis, Timestamp};
@@ -20,7 +26,16 @@ pub struct Mirror {
     pub url: String,
     pub refs: RefPatterns,
     pub interval_ms: Millis,
+    pub max_staleness_ms: Option<Millis>,
+    /// Whether pulls obey the branch rules against rewriting and deletion.
+    pub protected: bool,
+    /// Whether an admin lets the next pull ignore the mirror's holds.
+    pub accepted: bool,
+    /// The reasons of those holds.
+    pub holds: Option<String>,
     pub due_at: Timestamp,
+    /// When an operator or a webhook last requested a pull.
+    pub requested_at: Option<Timestamp>,
     /// Raised by each change and each requested pull.
     pub generation: i64,
     /// When the repository became a mirror.
@@ -41,15 +56,17 @@ pub struct Mirror {
     pub now: Timestamp,
 }
 
-/// The settings of a mirror.
-#[derive(Debug, Clone, Copy)]
-pub struct MirrorSettings<'a> {
-    /// Upstream URL, without credentials.
-    pub url: &'a str,
-    pub refs: &'a RefPatterns,
-    pub interval: Duration,
-    /// `None` for an upstream that needs none.
-    pub credentials: Option<&'a Sealed>,
+impl Mirror {
+    pub fn settings(&self, credentials: Option<Sealed>) -> MirrorSettings {
+        MirrorSettings {
+            url: self.url.clone(),
+            refs: self.refs.clone(),
+            interval_ms: self.interval_ms,
+            max_staleness_ms: self.max_staleness_ms,
+            protected: self.protected,
+            credentials,
+        }
+    }
 }
 
 /// Returns a repository's mirror settings, or `None` if it is not a mirror or was removed.
@@ -58,6 +75,10 @@ pub async fn by_id(db: &Database, id: RepositoryId) -> Result<Option<Mirror>> {
         r"/* mirrors::by_id */
           SELECT m.repository_id, p.name, m.url, m.refs, m.interval_ms, m.due_at, m.generation,
                  m.created_at, m.pulled_at, m.error, m.lfs_warning, m.lfs_retries, m.lfs_retry_at,
+                 m.max_staleness_ms, m.protected, m.accepted, m.requested_at,
+                 (SELECT string_agg(reason, '; ')
+                    FROM mirror_holds
+                   WHERE repository_id = m.repository_id) AS holds,
                  (SELECT reason
                     FROM repository_refusals
                    WHERE repository_id = m.repository_id) AS growth_refusal,
@@ -77,6 +98,10 @@ pub async fn page(db: &Database, after: RepositoryId, limit: i64) -> Result<Vec<
         r"/* mirrors::page */
           SELECT m.repository_id, p.name, m.url, m.refs, m.interval_ms, m.due_at, m.generation,
                  m.created_at, m.pulled_at, m.error, m.lfs_warning, m.lfs_retries, m.lfs_retry_at,
+                 m.max_staleness_ms, m.protected, m.accepted, m.requested_at,
+                 (SELECT string_agg(reason, '; ')
+                    FROM mirror_holds
+                   WHERE repository_id = m.repository_id) AS holds,
                  (SELECT reason
                     FROM repository_refusals
                    WHERE repository_id = m.repository_id) AS growth_refusal,
@@ -110,73 +135,32 @@ pub async fn credentials(db: &Database, mirror: &Mirror) -> Result<Option<Sealed
 }
 
 /// Makes a repository a mirror or changes its settings. A pull is due at once.
-pub async fn set(
-    db: &dyn Transactional,
-    permit: Permit,
-    settings: MirrorSettings<'_>,
-) -> Result<()> {
+pub async fn set(db: &dyn Transactional, permit: Permit, settings: &MirrorSettings) -> Result<()> {
     let id = permit.id();
     let mut tx = Tx::begin(db).await?;
     records::mark_changed(&mut tx, &[id]).await?;
-    tx.query(
-        r"/* mirrors::set */
-          INSERT INTO mirrors (repository_id, url, refs, interval_ms, due_at, created_at)
-          VALUES ($1, $2, $3, $4, (SELECT now FROM clock), (SELECT now FROM clock))
-              ON CONFLICT (repository_id) DO UPDATE
-             SET url = excluded.url,
-                 refs = excluded.refs,
-                 interval_ms = excluded.interval_ms,
-                 generation = mirrors.generation + 1,
-                 due_at = CASE
-                            WHEN mirrors.due_at < excluded.due_at THEN mirrors.due_at
-                            ELSE excluded.due_at
-                          END",
-    )
-    .bind(id)
-    .bind(settings.url)
-    .bind(settings.refs.as_str())
-    .bind(Millis::from(settings.interval))
-    .execute()
-    .await?;
-
-    if let Some(credentials) = settings.credentials {
-        tx.query(
-            r"/* mirrors::set_credentials */
-              INSERT INTO mirror_credentials (repository_id, credentials)
-              VALUES ($1, $2)
-                  ON CONFLICT (repository_id) DO UPDATE
-                 SET credentials = excluded.credentials",
-        )
-        .bind(id)
-        .bind(&credentials.0)
-        .execute()
-        .await?;
-    } else {
-        tx.query(
-            r"/* mirrors::delete_credentials */
-              DELETE FROM mirror_credentials
-               WHERE repository_id = $1",
-        )
-        .bind(id)
-        .execute()
-        .await?;
-    }
+    let now = tx.now().await?;
+    records::mirror_rows::store(&mut tx, id, settings, now).await?;
     tx.commit().await
 }
 
-/// Makes a pull due now. A pull that is already running does not satisfy the request.
-pub async fn request_pull(db: &Database, permit: Permit) -> Result<()> {
+/// Makes a pull due now. A pull that is already running does not satisfy the request. If
+/// `accepts` is set, the pull ignores the mirror's holds.
+pub async fn request_pull(db: &dyn Transactional, permit: Permit, accepts: bool) -> Result<()> {
     let id = permit.id();
     let mut tx = Tx::begin(db).await?;
     tx.query(
         r"/* mirrors::request_pull */
           UPDATE mirrors
              SET generation = generation + 1,
+                 requested_at = (SELECT now FROM clock),
+                 accepted = accepted OR $2,
                  due_at = (SELECT CASE WHEN mirrors.due_at < now THEN mirrors.due_at ELSE now END
                              FROM clock)
            WHERE repository_id = $1",
     )
     .bind(id)
+    .bind(accepts)
     .execute()
     .await?;
     tx.commit().await
@@ -206,6 +190,7 @@ pub async fn record_pull(db: &Database, mirror: &Mirror) -> Result<()> {
           UPDATE mirrors
              SET pulled_at = $2,
                  error = NULL,
+                 accepted = accepted AND NOT $5,
                  due_at = CASE
                             WHEN generation = $3 AND created_at = $4
                             THEN (SELECT now FROM clock) + interval_ms
@@ -217,6 +202,7 @@ pub async fn record_pull(db: &Database, mirror: &Mirror) -> Result<()> {
     .bind(mirror.now)
     .bind(mirror.generation)
     .bind(mirror.created_at)
+    .bind(mirror.accepted)
     .execute()
     .await?;
     Ok(())
@@ -258,17 +244,37 @@ pub async fn delay_lfs_retry(
     Ok(())
 }
 
-/// Records why a pull failed. The mirror stays due.
-pub async fn record_error(db: &Database, id: RepositoryId, error: &str) -> Result<()> {
+/// Records why a pull failed that began when `mirror` was read. The mirror stays due. An acceptance
+/// ends, because it must not cover what the upstream does later.
+pub async fn record_error(db: &Database, mirror: &Mirror, error: &str) -> Result<()> {
     db.write(
         r"/* mirrors::record_error */
           UPDATE mirrors
-             SET error = $2
+             SET error = $2, accepted = accepted AND NOT $3
            WHERE repository_id = $1",
     )
-    .bind(id)
+    .bind(mirror.repository_id)
     .bind(error)
+    .bind(mirror.accepted)
     .execute()
     .await?;
     Ok(())
+}
+
+/// Returns the upstream of each pull that began before `attempt` and has not ended.
+pub async fn earlier_upstreams(db: &Database, attempt: &Attempt) -> Result<Vec<String>> {
+    db.read(
+        r"/* mirrors::earlier_upstreams */
+          SELECT COALESCE((SELECT m.url FROM mirrors m WHERE m.repository_id = a.repository_id),
+                          (SELECT min(x.url)
+                             FROM mirrored_prefixes x
+                            WHERE substr(a.subject, 5, length(x.prefix)) = x.prefix),
+                          '')
+            FROM attempts a
+           WHERE a.repair = $1 AND a.id < $2",
+    )
+    .bind(&attempt.repair)
+    .bind(attempt.id)
+    .scalars()
+    .await
 }

@@ -21,6 +21,7 @@ use crate::{Database, Result};
 pub(crate) use recovery::apply;
 pub use recovery::recover;
 
+pub(crate) mod mirror_rows;
 pub mod outbox;
 mod recovery;
 
@@ -57,12 +58,10 @@ impl<R: EngineRow> sqlx::FromRow<'_, R> for RecordRow {
     fn from_row(row: &R) -> sqlx::Result<Self> {
         let url: Option<String> = row.read("url")?;
         let mirror = match url {
-            Some(url) => Some(RecordedMirror {
-                url,
-                refs: row.read("refs")?,
-                interval_ms: row.read("interval_ms")?,
+            Some(_) => Some(RecordedMirror {
+                settings: sqlx::FromRow::from_row(row)?,
                 created_at: row.read("mirrored_since")?,
-                credentials: row.read("credentials")?,
+                replaced: row.read("replaced")?,
             }),
             None => None,
         };
@@ -99,7 +98,11 @@ pub async fn load(db: &Database, ids: &[RepositoryId]) -> Result<Vec<RepositoryR
     let ids = Ids::of(ids);
     let sql = r"/* records::load */
         SELECT p.id, p.record_version, p.created_at, p.replication_factor, p.parent_id,
-               p.head_pinned, m.url, m.refs, m.interval_ms, c.credentials,
+               p.head_pinned, m.url, m.refs, m.interval_ms, m.max_staleness_ms, m.protected,
+               c.credentials,
+               (SELECT h.reason
+                  FROM mirror_holds h
+                 WHERE h.repository_id = p.id AND h.kind = 'replaced') AS replaced,
                CAST(COALESCE(p.record_ancestors, '[]') AS TEXT) AS record_ancestors,
                COALESCE(p.removed_name, p.name) AS name,
                CASE WHEN p.removed_at IS NOT NULL THEN p.version END AS removed_at_version,

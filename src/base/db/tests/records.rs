@@ -7,7 +7,7 @@ use trued_model::ByteSize;
 use trued_model::fleet::ObjectFormat;
 use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::labels::LabelChange;
-use trued_model::mirror::RefPatterns;
+use trued_model::mirror::{MirrorSettings, RefPatterns};
 use trued_model::record::RepositoryRecord;
 use trued_model::write_gate::Permit;
 
@@ -16,7 +16,7 @@ use crate::Database;
 use crate::access::recovery_key;
 use crate::reconcile::recovery_hold;
 use crate::serving::pushes;
-use crate::storage::mirrors::{self, MirrorSettings};
+use crate::storage::mirrors;
 use crate::storage::records::{self, outbox};
 use crate::storage::{backups, lfs, prunes, repositories};
 use crate::topology::labels::{self, LabelOwner, LabelUpdate};
@@ -93,14 +93,9 @@ on_each_engine! {
         check(true).await;
         repositories::pin_head(db, id).await.unwrap();
         check(true).await;
-        let sealed = serde_json::from_str("\"key:sealed\"").unwrap();
-        let settings = MirrorSettings {
-            url: "https://upstream/a",
-            refs: &RefPatterns::default(),
-            interval: Duration::from_mins(7),
-            credentials: Some(&sealed),
-        };
-        mirrors::set(db, Permit::for_repair(id), settings).await.unwrap();
+        let sealed: trued_model::recovery_key::Sealed = serde_json::from_str("\"key:sealed\"").unwrap();
+        let settings = MirrorSettings { url: "https://upstream/a".to_owned(), refs: RefPatterns::default(), interval_ms: Duration::from_mins(7).into(), max_staleness_ms: Some(Duration::from_secs(3).into()), protected: true, credentials: Some(sealed.clone()) };
+        mirrors::set(db, Permit::for_repair(id), &settings).await.unwrap();
         check(true).await;
         let mirrored = load(db, id).await.unwrap();
         mirrors::remove(db, Permit::for_repair(id)).await.unwrap();

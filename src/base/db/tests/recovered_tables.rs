@@ -8,8 +8,8 @@ const GUIDE: &str = include_str!("../../../../docs/how-to/recover-from-a-disaste
 /// Restored from the fleet's description, the repositories' records or the agents' trusted keys.
 const RECOVERED: &str = "
     branch_rules components definition_texts exceptions fileserver_labels fileservers fleet
-    fleet_settings former_names lfs_objects mirror_credentials mirrors prune_requests racks
-    repositories repository_labels revision_files revisions secrets";
+    fleet_settings former_names lfs_objects mirror_credentials mirror_holds mirrored_prefixes
+    mirrors prune_requests racks repositories repository_labels revision_files revisions secrets";
 
 /// Filled again from the disks, the stores, the configuration or other tables.
 const DERIVED: &str = "

@@ -154,6 +154,7 @@ fn blockers_from_row(row: &impl EngineRow) -> sqlx::Result<PushBlockers> {
     let paused = !barrier_left.is_zero() && barrier_left < 2 * barrier::LIFETIME;
     let is_reserved = !turn_left.is_zero() && turn_left <= turn::LIFETIME;
     let conditions = Conditions {
+        mirrored_prefix: None,
         hold: row.read("recovery_hold")?,
         is_unrecorded: row.read::<i64>("record_version")? == 0,
         is_removed: row.read::<Option<Timestamp>>("removed_at")?.is_some(),

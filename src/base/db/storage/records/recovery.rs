@@ -3,9 +3,10 @@
 use serde_json::json;
 use sqlx::types::Json;
 use trued_model::id::RepositoryId;
+use trued_model::mirror::MirrorHold;
 use trued_model::record::RepositoryRecord;
 
-use super::{LINEAGES, LineageRow, mark_changed};
+use super::{LINEAGES, LineageRow, mark_changed, mirror_rows};
 use crate::Result;
 use crate::engine::transaction::{Transactional, Tx, retry_conflicts};
 use crate::engine::values::Ids;
@@ -154,24 +155,9 @@ async fn insert_lists(tx: &mut Tx, records: &[&RepositoryRecord]) -> Result<()> 
 
 async fn insert_mirror(tx: &mut Tx, record: &RepositoryRecord) -> Result<()> {
     let Some(mirror) = &record.mirror else { return Ok(()) };
-    tx.query(
-        r"/* records::insert_mirror */
-          INSERT INTO mirrors (repository_id, url, refs, interval_ms, created_at, due_at)
-          VALUES ($1, $2, $3, $4, $5, (SELECT now FROM clock))",
-    )
-    .bind(record.repository)
-    .bind(&mirror.url)
-    .bind(&mirror.refs)
-    .bind(mirror.interval_ms)
-    .bind(mirror.created_at)
-    .execute()
-    .await?;
-
-    if let Some(credentials) = &mirror.credentials {
-        let sql = r"/* records::insert_credentials */
-            INSERT INTO mirror_credentials (repository_id, credentials)
-            VALUES ($1, $2)";
-        tx.query(sql).bind(record.repository).bind(credentials).execute().await?;
+    mirror_rows::store(tx, record.repository, &mirror.settings, mirror.created_at).await?;
+    if let Some(reason) = &mirror.replaced {
+        mirror_rows::insert_hold(tx, record.repository, MirrorHold::Replaced, reason).await?;
     }
     Ok(())
 }
