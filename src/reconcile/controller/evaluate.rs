@@ -245,8 +245,11 @@ impl Evaluator {
                 status = self.load_status(&name).await.or(status);
                 // The stored duration also covers an evaluation by another controller.
                 let stored = status.as_ref().and_then(|last| last.duration_ms).unwrap_or_default();
-                debounce_until =
-                    debounce.after(elapsed.max(stored.to_duration()), self.shared.now());
+                debounce_until = debounce.after(
+                    elapsed.max(stored.to_duration()),
+                    self.shared.now(),
+                    debounce::minimum(&goal),
+                );
                 last_digest = Some(overrides::effective_digest(&goal));
             } else {
                 debounce_until = self.shared.now() + RETRY_DELAY;

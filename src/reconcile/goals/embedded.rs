@@ -34,6 +34,7 @@ files!(
     "lfs-objects-intact",
     "lfs-objects-scrubbed",
     "lfs-objects-verified",
+    "lookups-finish",
     "mirrors-fresh",
     "mirrors-keep-up",
     "orphans-removed",

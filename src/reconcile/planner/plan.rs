@@ -59,6 +59,7 @@ pub fn plan_with_load(
         Step::Remove => planner()?.plan_in_place(Planner::removal_fileserver),
         Step::Purge | Step::PurgeUnreachable => plan_purge(finding, repair, fleet, in_flight),
         Step::SetReplication => replication_factor::plan(finding, repair, fleet),
+        Step::PullMirror if finding.subject.repository().is_none() => Ok(plan_unbound(repair)),
         Step::RecoverPush
         | Step::BackUp
         | Step::VerifyBackup
@@ -67,7 +68,7 @@ pub fn plan_with_load(
         | Step::ScrubLfs
         | Step::RemoveRepository
         | Step::PullMirror => plan_repository_wide(finding, repair, fleet),
-        Step::Notify => Ok(plan_notify(repair)),
+        Step::Notify => Ok(plan_unbound(repair)),
         Step::Exec => plan_exec(finding, repair, fleet, in_flight),
     }
 }
@@ -100,9 +101,9 @@ fn plan_repository_wide(
     })
 }
 
-/// Plans a notification. It names no repository, so that it neither waits for that repository's
+/// Plans a step without a repository. A notification thus neither waits for its repository's
 /// attempt nor fences it with a new epoch.
-fn plan_notify(repair: &Repair) -> Plan {
+fn plan_unbound(repair: &Repair) -> Plan {
     Plan {
         step: repair.step,
         repository_id: None,

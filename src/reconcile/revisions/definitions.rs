@@ -69,7 +69,7 @@ impl Definitions {
             let path = Path::new(file.path);
             match check_variant(path, engine).and_then(|()| Goal::parse(path, file.text, engine)) {
                 Ok(mut goal) => {
-                    allow_for_late_effect(&mut goal, &repairs);
+                    fit_triggers_to_step(&mut goal, &repairs);
                     // Without its repair, the goal can still report and restrict placements.
                     if let Err(error) = check_repair(&goal, &subjects) {
                         errors.insert(file.path.to_owned(), error.message);
@@ -135,10 +135,19 @@ impl Definitions {
     }
 }
 
-/// Drops a derived `repair-finished` if the repair acts outside trued. Its effect reaches the
-/// database late, so an immediate evaluation would count the attempt as ineffective.
-fn allow_for_late_effect(goal: &mut Goal, repairs: &RepairSet) {
+/// Adjusts the triggers for what the file cannot know or say.
+fn fit_triggers_to_step(goal: &mut Goal, repairs: &RepairSet) {
     let step = goal.repair.as_deref().and_then(|name| repairs.get(name)).map(|repair| repair.step);
+    // A built-in file cannot name this event, because 0.1 would reject it during an upgrade.
+    let triggers = &mut goal.triggers;
+    if step == Some(Step::PullMirror)
+        && triggers.contains(&GoalEvent::Requested)
+        && !triggers.contains(&GoalEvent::MirrorRead)
+    {
+        triggers.push(GoalEvent::MirrorRead);
+    }
+    // The effect of a repair outside trued reaches the database late, so an immediate evaluation
+    // would count the attempt as ineffective.
     if step.is_some_and(Step::delegates) && header::value(&goal.text, "triggers").is_none() {
         goal.triggers.retain(|event| *event != GoalEvent::RepairFinished);
     }

@@ -20,11 +20,14 @@ use trued_model::Timestamp;
 use trued_model::goal::{GoalEvent, GoalStatus};
 use trued_runtime::telemetry::with_causes;
 
-use super::debounce::Debounce;
+use super::debounce::{self, Debounce};
 use crate::ControllerContext;
 
 /// Interval between polls of the database.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The same for this long after a client has waited for a mirror, because more will.
+const AWAITED_POLL_INTERVAL: Duration = Duration::from_millis(200);
+const AWAITED_FOR: Duration = Duration::from_mins(1);
 /// Overlap between polls. A row becomes visible at its commit, shortly after its timestamp.
 const COMMIT_DELAY: Duration = Duration::from_secs(1);
 /// Period that the first poll covers, so that a restart loses no event.
@@ -89,7 +92,9 @@ impl EventTimes {
         earliest: Timestamp,
     ) -> Option<Timestamp> {
         let duration = status.duration_ms.unwrap_or_default().to_duration();
-        let at = earliest.max(Debounce::default().after(duration, status.evaluated_at? + duration));
+        let ended_at = status.evaluated_at? + duration;
+        let at =
+            earliest.max(Debounce::default().after(duration, ended_at, debounce::minimum(goal)));
         let is_suspended = status.failures > 0 || self.tripped.contains(&goal.name);
         let findings = u32::try_from(status.findings).unwrap_or(u32::MAX);
         let delays = self.pending(goal, status).map(|event| match event {
@@ -97,6 +102,12 @@ impl EventTimes {
             _ => Duration::ZERO,
         });
         delays.min().filter(|_| !is_suspended).map(|delay| at + delay)
+    }
+
+    fn poll_interval(&self, now: Timestamp) -> Duration {
+        let read_at = self.noticed_at.get(&Trigger::Fleet(GoalEvent::MirrorRead));
+        let is_awaited = read_at.is_some_and(|at| now.since(*at) < AWAITED_FOR);
+        if is_awaited { AWAITED_POLL_INTERVAL } else { POLL_INTERVAL }
     }
 
     fn record(&mut self, triggers: impl IntoIterator<Item = Trigger>, now: Timestamp) {
@@ -137,7 +148,8 @@ pub(crate) async fn run(shared: Arc<ControllerContext>, stop: CancellationToken)
                     tracing::debug!(error = with_causes(&error), "failed to poll for events");
                 }
             }
-            poll_at = Instant::now() + shared.rng.jitter(POLL_INTERVAL);
+            let interval = shared.events.borrow().poll_interval(since);
+            poll_at = Instant::now() + shared.rng.jitter(interval);
         }
     };
     stop.run_until_cancelled(collect).await;

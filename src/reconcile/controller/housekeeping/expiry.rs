@@ -81,6 +81,12 @@ async fn round(
         tracing::warn!(error = with_causes(&error), "failed to forget unused bases");
     }
 
+    if lease.ensure_held().await
+        && let Err(error) = trued_db::storage::mirrors::lookups::expire(&shared.database).await
+    {
+        tracing::warn!(error = with_causes(&error), "failed to expire the lookups of mirrors");
+    }
+
     let mut more = false;
     for table in HistoryTable::ALL {
         let before = now - retention_for(&shared.settings.retention, table);

@@ -49,7 +49,10 @@ fn depends_on(goal: &Goal, event: GoalEvent) -> bool {
         }
         GoalEvent::RepairFinished => goal.repair.is_some(),
         // These serve particular built-in goals.
-        GoalEvent::PushBurst | GoalEvent::PushInDoubt | GoalEvent::Requested => false,
+        GoalEvent::PushBurst
+        | GoalEvent::PushInDoubt
+        | GoalEvent::Requested
+        | GoalEvent::MirrorRead => false,
     }
 }
 

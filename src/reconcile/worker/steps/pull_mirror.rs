@@ -7,23 +7,22 @@ use super::progress::report_phase;
 use super::{StepContext, StepResult};
 use crate::Worker;
 use crate::outcome::StepOutcome;
-use anyhow::{Context as _, ensure};
+use anyhow::{Context as _, bail, ensure};
 use cache::MirrorCache;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use trued_db::serving::pushes;
-use trued_db::storage::mirrors::{self, Mirror};
+use trued_db::storage::mirrors::{self, Mirror, holds, prefixes};
 use trued_db::storage::{lfs, repositories};
 use trued_db::write_gate;
 use trued_model::ByteSize;
 use trued_model::backoff::Backoff;
 use trued_model::checksum::RefTarget;
+use trued_model::finding::Subject;
 use trued_model::humanize::{format_count, truncate};
 use trued_model::id::RepositoryId;
 use trued_model::lfs::LfsState;
-use trued_model::mirror::{
-    MirrorCredentials, MirrorSecret, is_skipped, matches_pattern, plan_pull,
-};
+use trued_model::mirror::{EmptiedUpstream, MirrorHold, is_skipped, matches_pattern, plan_pull};
 use trued_model::push::RefUpdateError;
 use trued_model::wire::push::RefCommand;
 use trued_model::write_gate::{Actor, Permit, Write};
@@ -31,15 +30,17 @@ use trued_object_store::StoreError;
 use trued_object_store::lfs::{LfsObject, LfsStore};
 use trued_replication::push;
 use trued_rpc::CallControl;
-use trued_runtime::recovery_key::Purpose;
-use trued_upstream::{Upstream, UpstreamOptions, UpstreamUrl};
+use trued_upstream::{Denied, RemoteRefs, Upstream};
 
 mod cache;
+mod contact;
+mod history;
+mod lookup;
 
 /// The pusher of a mirror's updates in the push log.
 const ACTOR: &str = "mirror";
-/// Timeout for one git command. The repair's deadline detects a stall much earlier.
-const GIT_TIMEOUT: Duration = Duration::from_hours(24);
+/// The least time between the starts of two pulls of one mirror, however many clients want one.
+const MIN_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a failure to copy LFS objects delays the refs.
 const LFS_GRACE_PERIOD: Duration = Duration::from_mins(15);
 /// Delays the retries of missing LFS objects, because each reads the whole history.
@@ -51,20 +52,36 @@ const MAX_ERROR_LEN: usize = 1_000;
 
 pub(super) async fn run(step: StepContext<'_>) -> StepResult {
     let StepContext { worker, control, .. } = step;
+    if let Subject::Key(name) = &step.attempt.subject {
+        return lookup::run(step, name).await;
+    }
+    let db = &worker.database;
     let id = step.repository()?;
-    let Some(mirror) = mirrors::by_id(&worker.database, id).await? else {
-        return Err(StepOutcome::Stale("the repository is not a mirror".into()));
+    let load = async || {
+        let found = mirrors::by_id(db, id).await?;
+        found.ok_or_else(|| StepOutcome::Stale("the repository is not a mirror".into()))
     };
-    let permit = write_gate::permit(&worker.database, Write::Grow, Actor::Server, id).await??;
-    let pull = Pull { worker, mirror: &mirror, permit, control };
+    let mut mirror = load().await?;
+    let elapsed = mirror.pulled_at.map_or(MIN_INTERVAL, |at| mirror.now.since(at));
+    if elapsed < MIN_INTERVAL {
+        tokio::time::sleep(MIN_INTERVAL.saturating_sub(elapsed)).await;
+        mirror = load().await?;
+    }
+    let permit = write_gate::permit(db, Write::Grow, Actor::Server, id).await??;
+    let pull = Pull { step, worker, mirror: &mirror, permit, control };
     match pull.run().await {
         Ok(outcome) => {
-            mirrors::record_pull(&worker.database, &mirror).await?;
+            mirrors::record_pull(db, &mirror).await?;
             Ok(outcome)
         }
         Err(error) => {
             let message = format_error(&error);
-            mirrors::record_error(&worker.database, id, &message).await?;
+            if error.is::<EmptiedUpstream>() {
+                holds::set(db, id, MirrorHold::Replaced, Some(history::EMPTIED)).await?;
+            } else if error.is::<Denied>() {
+                holds::set(db, id, MirrorHold::Denied, Some(history::DENIED)).await?;
+            }
+            mirrors::record_error(db, &mirror, &message).await?;
             if must_wait(worker, id, &error).await? {
                 return Err(StepOutcome::Unavailable(message));
             }
@@ -101,6 +118,7 @@ enum LfsScan {
 
 /// One pull of one mirror.
 struct Pull<'a> {
+    step: StepContext<'a>,
     worker: &'a Worker,
     mirror: &'a Mirror,
     permit: Permit,
@@ -117,14 +135,13 @@ impl Pull<'_> {
         let cache =
             MirrorCache::lock(&worker.settings.scratch(), name, git_memory, control).await?;
 
-        let upstream = self.connect(&cache).await?;
-        let remote = upstream.list_refs().await?;
+        let (upstream, remote) = self.open(&cache).await?;
         let format =
             repositories::by_id(db, id).await?.context("no such repository")?.object_format;
-        ensure!(
-            remote.format.is_none_or(|remote| remote == format),
-            "the upstream does not use the repository's object format, {format}"
-        );
+        if remote.format.is_some_and(|remote| remote != format) {
+            holds::set(db, id, MirrorHold::Replaced, Some(history::UNRELATED)).await?;
+            bail!("the upstream does not use the repository's object format, {format}");
+        }
 
         // Git fails if a ref that is named exactly does not exist.
         let exists = |pattern: &&str| remote.refs.keys().any(|name| matches_pattern(pattern, name));
@@ -142,6 +159,7 @@ impl Pull<'_> {
         let is_up_to_date = plan_pull(&current, &mirror.refs, head.as_deref(), listed)?.is_empty();
         let scan = self.choose_lfs_scan().await?;
         if is_up_to_date && (scan == LfsScan::NewCommits || patterns.is_empty()) {
+            history::end_holds(db, mirror, None).await?;
             return Ok(StepOutcome::succeeded(format!("already up to date{skipped}")));
         }
 
@@ -149,9 +167,12 @@ impl Pull<'_> {
         // Refs may have moved since the listing, so the fetched ones decide.
         let fetched = cache.fetch(&upstream, format, &patterns).await?;
         let all_tips = object_ids(fetched.iter().map(|(_, target)| target));
-        let commands = plan_pull(&current, &mirror.refs, head.as_deref(), fetched)?;
+        let mut commands = plan_pull(&current, &mirror.refs, head.as_deref(), fetched)?;
 
         let known = cache.existing(&object_ids(current.refs.values())).await?;
+        let review = history::Review { worker, mirror, cache: &cache, known: &known };
+        review.check_identity(&current, &all_tips).await?;
+        let kept = review.keep_protected(&mut commands).await?;
         let scanned = if scan == LfsScan::Everything { &[] } else { known.as_slice() };
         let pointers = cache.lfs_pointers(&all_tips, scanned).await?;
         let mut warning = self.copy_lfs(&upstream, &pointers).await?;
@@ -167,6 +188,7 @@ impl Pull<'_> {
         } else {
             self.commit(&cache, commands, &known).await?
         };
+        history::end_holds(db, mirror, kept.as_deref()).await?;
         if scan == LfsScan::Retry {
             let retry = async {
                 let pointers = cache.lfs_pointers(&all_tips, &[]).await?;
@@ -209,31 +231,18 @@ impl Pull<'_> {
         Ok(size)
     }
 
-    async fn connect(&self, cache: &MirrorCache) -> anyhow::Result<Upstream> {
-        let options = UpstreamOptions {
-            git: cache.git.clone(),
-            scratch: cache.temporary_directory(),
-            outbound: self.worker.outbound.clone(),
-            timeout: GIT_TIMEOUT,
-            cancel: self.control.cancel.clone(),
-        };
-        let url: UpstreamUrl = self.mirror.url.parse()?;
-        let credentials = self.credentials(&url).await?;
-        Upstream::connect(&url, credentials.into(), options).await
-    }
-
-    async fn credentials(&self, url: &UpstreamUrl) -> anyhow::Result<MirrorCredentials> {
-        const REMEDY: &str = "set them again with `trued mirror set`";
-
-        let Some(sealed) = mirrors::credentials(&self.worker.database, self.mirror).await? else {
-            return Ok(MirrorCredentials::default());
-        };
-        let unsealed = self.worker.recovery_keys.unseal(Purpose::MirrorCredentials, &sealed);
-        let secret: MirrorSecret = unsealed.map_err(|error| {
-            anyhow::anyhow!("cannot unseal the credentials: {error}; restore the key, or {REMEDY}")
-        })?;
-        ensure!(secret.url == url.as_str(), "the credentials are for another upstream; {REMEDY}");
-        Ok(secret.credentials)
+    async fn open(&self, cache: &MirrorCache) -> anyhow::Result<(Upstream, RemoteRefs)> {
+        let Self { worker, mirror, .. } = *self;
+        let db = &worker.database;
+        let own = mirrors::credentials(db, mirror).await?;
+        let mut settings = mirror.settings(own);
+        if settings.credentials.is_none()
+            && let Some(prefix) = prefixes::covering(db, &mirror.name).await?
+            && prefix.url_of(&mirror.name).as_ref() == Some(&mirror.url)
+        {
+            settings = prefix.settings;
+        }
+        contact::open(self.step, cache, &mirror.url, &settings).await
     }
 
     async fn choose_lfs_scan(&self) -> trued_db::Result<LfsScan> {
@@ -242,8 +251,7 @@ impl Pull<'_> {
         if !self.lacks_lfs_objects(mirror.lfs_warning.as_deref()).await? {
             return Ok(LfsScan::NewCommits);
         }
-        // A request makes a pull due before its interval has passed.
-        let is_requested = mirror.due_at < pulled_at + mirror.interval_ms.to_duration();
+        let is_requested = mirror.requested_at.is_some_and(|at| at > pulled_at);
         let is_due = is_requested || mirror.lfs_retry_at <= mirror.now;
         Ok(if is_due { LfsScan::Retry } else { LfsScan::NewCommits })
     }

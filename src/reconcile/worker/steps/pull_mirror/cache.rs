@@ -3,7 +3,6 @@
 //! Each mirror has one directory, which its user locks. Workers can therefore share a scratch
 //! directory. A copy is deleted if it is damaged, but not because its upstream failed.
 
-use super::GIT_TIMEOUT;
 use crate::steps::progress::{ProgressSender, report_phase};
 use anyhow::{Context as _, ensure};
 use futures::StreamExt as _;
@@ -27,6 +26,8 @@ use trued_runtime::blocking;
 use trued_runtime::body::ByteStream;
 use trued_upstream::Upstream;
 
+/// Timeout for one git command. The repair's deadline detects a stall much earlier.
+pub(super) const GIT_TIMEOUT: Duration = Duration::from_hours(24);
 /// File with a copy's size in bytes. Its modification time is that of the last fetch.
 const SIZE_FILE: &str = "size";
 /// Time without a fetch after which a copy is deleted. Its mirror may have been removed.
@@ -95,6 +96,11 @@ impl MirrorCache {
         blocking::run(open).await?.context(context)
     }
 
+    /// Deletes the whole directory. If that fails, a later eviction does.
+    pub(super) async fn remove(self) {
+        let _ = blocking::run(move || fs::remove_dir_all(&self.directory)).await;
+    }
+
     /// Returns a directory for files that last for one pull.
     pub(super) fn temporary_directory(&self) -> PathBuf {
         self.directory.join("tmp")
@@ -158,6 +164,24 @@ impl MirrorCache {
         let output = String::from_utf8(output)?;
         // Git prints `ID missing` for an object that it does not have.
         Ok(output.lines().filter(|line| !line.contains(' ')).map(str::to_owned).collect())
+    }
+
+    /// Whether `new` reaches `old`, which the copy has.
+    pub(super) async fn is_ancestor(&self, old: &str, new: &str) -> anyhow::Result<bool> {
+        let git = self.spawn("rev-list --max-count=1 --stdin")?;
+        Ok(self.finish(git, "comparing", &format!("{old}\n^{new}\n")).await?.is_empty())
+    }
+
+    /// Returns some of the root commits that `tips` reach and `known` do not.
+    pub(super) async fn roots(
+        &self,
+        tips: &[String],
+        known: &[String],
+    ) -> anyhow::Result<Vec<String>> {
+        let input = lines("", tips) + &lines("^", known);
+        let git = self.spawn("rev-list --max-parents=0 --max-count=20 --stdin")?;
+        let output = String::from_utf8(self.finish(git, "comparing", &input).await?)?;
+        Ok(output.lines().map(str::to_owned).collect())
     }
 
     /// Returns the LFS objects that `tips` need and `known` do not.
