@@ -86,6 +86,11 @@ impl ReplayableBody {
         self.rest.is_some()
     }
 
+    /// Returns `None` if the body is not wholly buffered.
+    pub fn try_clone(&self) -> Option<Self> {
+        self.buffered.clone().filter(|_| self.rest.is_none()).map(Self::complete)
+    }
+
     /// Whether the body was streamed to a try, and cannot be sent again.
     pub fn is_consumed(&self) -> bool {
         self.rest.is_none() && self.buffered.is_none()

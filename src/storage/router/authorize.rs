@@ -8,6 +8,7 @@ pub mod forge;
 mod signed;
 pub mod ssh;
 pub(crate) mod tokens;
+mod upstreams;
 
 use crate::target::GitRequestTarget;
 use base64::Engine as _;
@@ -178,6 +179,19 @@ impl Authorizer {
     /// Also accepts the Git tokens and SSH keys in the database.
     pub(crate) fn with_tokens(self, tokens: CredentialCache) -> Self {
         Self { tokens: Some(tokens), ..self }
+    }
+
+    /// Lets a forge's own advertisement decide about the mirrors in the database.
+    pub(crate) fn with_mirrors(self, db: &trued_db::Database) -> Self {
+        Self { forge: self.forge.map(|forge| forge.with_mirrors(db)), ..self }
+    }
+
+    /// Whether a read with these credentials may cost the upstream of a mirror a request.
+    pub(crate) fn asks_upstream(&self, credentials: Option<&ClientCredentials>) -> bool {
+        self.forge.as_ref().is_some_and(ForgeAuthorizer::is_upstream)
+            && !self.allows_anonymous(Access::Read)
+            && token_secret(credentials).is_none()
+            && ssh_identity(credentials).is_none()
     }
 
     /// Returns whether the credentials are insufficient for every repository, so that the request

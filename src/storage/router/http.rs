@@ -8,6 +8,7 @@ mod cors;
 mod lfs;
 mod local_only;
 pub mod responses;
+mod warnings;
 
 use std::io;
 use std::sync::Arc;
@@ -174,14 +175,19 @@ async fn handle(
     {
         return invalid.response();
     }
-    match result {
-        Err(error) => responses::error(&error, uri),
-        // A buffered read is small, so it may release its permit. A push advertisement is not.
-        Ok(response) if response.length.is_some() && access == Access::Read => {
-            responses::buffered(content_type, response.body).await
-        }
-        Ok(response) => responses::streamed(content_type, response.body),
-    }
+    let crate::service::GitResponse { body, length, warning, .. } = match result {
+        Ok(response) => response,
+        Err(error) => return responses::error(&error, uri),
+    };
+    let body = warnings::add_progress(body, warning.as_deref());
+    // A buffered read is small, so it may release its permit. A push advertisement is not.
+    let mut response = if length.is_some() && access == Access::Read {
+        responses::buffered(content_type, body).await
+    } else {
+        responses::streamed(content_type, body)
+    };
+    warnings::add_header(response.headers_mut(), warning.as_deref());
+    response
 }
 
 /// Why the headers of a POST request do not describe a usable body.

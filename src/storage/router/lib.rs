@@ -98,6 +98,7 @@ impl Router {
         let _ = self.push_coordinator.health_tracker.set(Arc::clone(&reads.health_tracker));
         let limits = Arc::new(ConcurrencyLimits::new(&self.settings, self.database.clone()));
         self.start_reports(shutdown, Arc::clone(&reads.health_tracker), Arc::clone(&limits));
+        self.report_anonymous_reads(shutdown);
         let run_queue = Arc::clone(&limits.run_queue);
         let db = self.database.clone();
         shutdown.spawn("run queue", move |stop| Arc::clone(&run_queue).watch(db.clone(), stop));
@@ -108,7 +109,8 @@ impl Router {
             self.cache_settings.max_stale,
         )
         .with_leases(self.lease_store);
-        let authorizer = Arc::new(self.authorizer.with_tokens(credentials));
+        let authorizer =
+            Arc::new(self.authorizer.with_tokens(credentials).with_mirrors(&self.database));
         let rejections = Arc::new(RejectionCounter {
             reads: Arc::clone(&metrics),
             pushes: self.push_coordinator.metrics.clone(),
@@ -136,6 +138,7 @@ impl Router {
             metrics,
             lfs: self.lfs.clone(),
             ref_locks: RefLocks::default(),
+            mirror_waits: service::MirrorWaits::default(),
         };
         // All transports share this service, and therefore its limits.
         let service = service::build(backend, Arc::clone(&authorizer), &limits, &rejections);
@@ -165,6 +168,23 @@ impl Router {
         };
         shutdown.spawn_once(http::serve(listener, self.certificate, frontend, shutdown.clone()));
         route_cache
+    }
+
+    /// Until this has succeeded, `trued mirror add` assumes that anonymous clients can read.
+    fn report_anonymous_reads(&self, shutdown: &Shutdown) {
+        let db = self.database.clone();
+        let name = self.name.clone();
+        let allows = self.settings.anonymous_access().is_some();
+        let report = async move {
+            while trued_db::storage::mirrors::reads::record_anonymous_reads(&db, &name, allows)
+                .await
+                .is_err()
+            {
+                tokio::time::sleep(std::time::Duration::from_secs(5)).await;
+            }
+        };
+        let stop = shutdown.token();
+        shutdown.spawn_once(async move { stop.run_until_cancelled(report).await.unwrap_or(()) });
     }
 
     fn start_route_cache(

@@ -15,6 +15,8 @@ mod error;
 mod lfs;
 mod limits;
 mod listing;
+mod mirror_waits;
+mod mirrors;
 mod push;
 mod read;
 mod recheck;
@@ -30,9 +32,10 @@ use std::sync::Arc;
 use tower::layer::layer_fn;
 use tower::util::BoxCloneSyncService;
 use tower::{Layer, ServiceBuilder, service_fn};
+use trued_replication::creation::CreationQuota;
 
 use crate::authorize::Authorizer;
-use authorization::Authorization;
+use authorization::{Authorization, LOOKUP_WINDOW, MAX_LOOKUPS};
 use deadline::Deadline;
 use error::Rejection;
 
@@ -46,6 +49,7 @@ pub use error::GitError;
 pub use lfs::{LfsCall, LfsRequest};
 pub(crate) use limits::ConcurrencyLimits;
 pub use listing::{ListRequest, RepositoryList, RepositoryLister};
+pub(crate) use mirror_waits::MirrorWaits;
 pub(crate) use ref_locks::RefLocks;
 pub(crate) use request::requested_protocol;
 pub use request::{GitCall, GitRequest};
@@ -71,6 +75,8 @@ pub(crate) fn build(
         route_cache: Arc::clone(&backend.route_cache),
         limits: Arc::clone(limits),
         lfs: backend.lfs.clone(),
+        database: backend.creator.database.clone(),
+        lookups: CreationQuota::over(LOOKUP_WINDOW, MAX_LOOKUPS),
     };
     let backend = Arc::new(backend);
     let dispatch = service_fn(move |request| dispatch::dispatch(Arc::clone(&backend), request));

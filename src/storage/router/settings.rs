@@ -133,7 +133,9 @@ settings_section! {
 
         /// URL of an external service that authorizes reads and pushes: 2xx allows, 401 and 403
         /// deny. It receives clients' credentials, so use `https://` unless it is on loopback.
-        /// Empty disables it.
+        /// Empty disables it. With `{repository}`, it is a forge's own
+        /// `…/{repository}.git/info/refs?service=git-upload-pack`, and allows only reads of that
+        /// forge's mirrors.
         #[format(http_url())]
         authorizer: String = String::new(),
 
@@ -141,6 +143,11 @@ settings_section! {
         /// access remains usable for this long. 0s disables the cache.
         #[format(duration())]
         authorizer_cache: Duration = Duration::from_secs(10),
+
+        /// How long after the authorizer last allowed a read the same credentials may still read
+        /// that repository while the authorizer is down. It never applies after a denial.
+        #[format(duration())]
+        authorizer_grace: Duration = Duration::ZERO,
 
         /// How long running clones may continue during a router's shutdown.
         #[format(duration())]

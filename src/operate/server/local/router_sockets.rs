@@ -118,8 +118,9 @@ fn allows_anonymous_writes(
 ) -> bool {
     let is_local = http_address.ip().is_loopback()
         && ssh_address.is_none_or(|address| address.ip().is_loopback());
-    let is_unset =
-        layers.is_default("router.anonymous_reads") && layers.is_default("router.anonymous_writes");
+    let is_unset = ["anonymous_reads", "anonymous_writes", "authorizer"]
+        .iter()
+        .all(|key| layers.is_default(&format!("router.{key}")));
     (is_local && is_unset) || layers.parsed().router.anonymous_writes
 }
 

@@ -202,7 +202,7 @@ pub(crate) fn authorizer(config: &Config) -> anyhow::Result<Authorizer> {
         "" => None,
         url => {
             let forge = ForgeAuthorizer::new(url, &config.outbound.roots, router.authorizer_cache);
-            Some(forge.map_err(invalid)?)
+            Some(forge.map_err(invalid)?.with_grace(router.authorizer_grace))
         }
     };
     let authorizer = Authorizer::new(router.anonymous_access(), forge);

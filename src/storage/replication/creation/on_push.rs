@@ -16,8 +16,11 @@ use trued_model::audit::AuditAction;
 use trued_model::fleet::{DiskState, ObjectFormat};
 use trued_model::id::FileserverId;
 use trued_model::labels::Labels;
+use trued_model::mirror::MirrorSettings;
 use trued_model::placement::NewRepository;
+use trued_model::record::{RecordedMirror, RepositoryRecord};
 use trued_model::write_gate::{Actor, Write};
+use trued_runtime::clock;
 
 /// An empty repository that a client of a router asks for.
 #[derive(Debug, Clone, Copy)]
@@ -29,6 +32,8 @@ pub struct CreateRequest<'a> {
     pub is_charged: bool,
     /// For the audit log.
     pub reason: &'static str,
+    /// Makes it a mirror from the start, below a mirrored prefix.
+    pub mirror: Option<&'a MirrorSettings>,
 }
 
 impl RepositoryCreator {
@@ -40,6 +45,7 @@ impl RepositoryCreator {
             object_format: ObjectFormat::Sha1,
             is_charged: true,
             reason: "created by first push",
+            mirror: None,
         };
         self.create_new(request).await.map(drop)
     }
@@ -49,8 +55,11 @@ impl RepositoryCreator {
     pub async fn create_new(&self, request: CreateRequest<'_>) -> Result<bool, CreateError> {
         let CreateRequest { name, user, object_format, .. } = request;
         let db = &self.database;
+        let upstream = request.mirror.map(|settings| settings.url.as_str());
         let permit =
-            write_gate::permit_name(db, Write::Create, Actor::Client, name, None).await??;
+            write_gate::permit_mirror_name(db, Write::Create, Actor::Client, name, None, upstream);
+        let permit = permit.await??;
+        let record = request.mirror.map(|settings| mirror_record(name, settings));
         let repository = NewRepository {
             name: name.to_owned(),
             object_format,
@@ -64,6 +73,7 @@ impl RepositoryCreator {
 
         let fleet = fileservers::all(db).await?;
         let creation = Creation::new(repository, &*self.placement, &fleet).await?;
+        let creation = creation.restoring(record.as_ref());
         let chosen = place_first(&creation)?;
 
         // A failure after this point counts too, because it can leave a plan and replicas behind.
@@ -91,6 +101,12 @@ impl RepositoryCreator {
             Err(error) => unless_exists(name, error),
         }
     }
+}
+
+fn mirror_record(name: &str, settings: &MirrorSettings) -> RepositoryRecord {
+    let created_at = clock::now();
+    let mirror = Some(RecordedMirror { settings: settings.clone(), created_at, replaced: None });
+    RepositoryRecord { name: name.to_owned(), created_at, mirror, ..RepositoryRecord::default() }
 }
 
 /// Chooses the fileservers of a new repository, and names a full disk as the cause of a failure.

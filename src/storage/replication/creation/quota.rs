@@ -4,6 +4,7 @@ use super::CreateError;
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::VecDeque;
 use std::hash::{BuildHasher as _, RandomState};
+use std::net::IpAddr;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -11,10 +12,11 @@ const WINDOW: Duration = Duration::from_hours(1);
 /// Maximum number of recorded creations, 40 bytes each. Beyond it, the oldest expire early.
 const MAX_CREATIONS: usize = 100_000;
 
-/// The creations of the last hour.
+/// The recent creations.
 #[derive(Debug)]
 pub struct CreationQuota {
-    per_hour: usize,
+    per_window: usize,
+    window: Duration,
     hasher: RandomState,
     /// Oldest first.
     creations: Mutex<VecDeque<Creation>>,
@@ -34,12 +36,24 @@ pub(super) enum Account<'a> {
     Creations(&'a str),
     /// Forks that would have been free, but were refused after their replicas were written.
     RefusedForks(&'a str),
+    Lookups(IpAddr),
 }
 
 impl CreationQuota {
     /// Allows each user `per_hour` creations in any hour.
     pub fn new(per_hour: usize) -> Self {
-        Self { per_hour, hasher: RandomState::new(), creations: Mutex::default() }
+        Self::over(WINDOW, per_hour)
+    }
+
+    /// Allows `per_window` in any period of that length.
+    pub fn over(window: Duration, per_window: usize) -> Self {
+        Self { per_window, window, hasher: RandomState::new(), creations: Mutex::default() }
+    }
+
+    /// Counts that a client has asked for a name that may have to be created, unless it just has.
+    /// Returns `false` at the limit.
+    pub fn allows_lookup(&self, address: IpAddr, name: &str) -> bool {
+        self.charge(Account::Lookups(address), Some(name), Instant::now()).is_ok()
     }
 
     /// Fails if the account is at the limit.
@@ -73,15 +87,15 @@ impl CreationQuota {
 
     fn recent(&self, now: Instant) -> MutexGuard<'_, VecDeque<Creation>> {
         let mut creations = self.creations.lock();
-        while creations.front().is_some_and(|oldest| oldest.at + WINDOW <= now) {
+        while creations.front().is_some_and(|oldest| oldest.at + self.window <= now) {
             creations.pop_front();
         }
         creations
     }
 
     fn require_room(&self, recent: &VecDeque<Creation>, account: u64) -> Result<(), CreateError> {
-        if recent.iter().filter(|creation| creation.account == account).count() >= self.per_hour {
-            return Err(CreateError::QuotaExceeded(self.per_hour));
+        if recent.iter().filter(|creation| creation.account == account).count() >= self.per_window {
+            return Err(CreateError::QuotaExceeded(self.per_window));
         }
         Ok(())
     }

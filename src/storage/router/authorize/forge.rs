@@ -7,18 +7,24 @@
 //!
 //! An SSH key is sent as a query parameter. A forge without SSH support ignores it and responds as
 //! for an anonymous client, so a response allows access only if it repeats the fingerprint.
+//!
+//! A URL with `{repository}` is the forge's own Git advertisement. That proves only that the client
+//! may read the upstream of a mirror, and any other successful response, such as a login page,
+//! denies.
 
+use super::upstreams::Upstreams;
 use super::{Access, AuthDecision, AuthTarget, ClientCredentials, ssh_identity};
 use anyhow::Context as _;
 use hashlink::LruCache;
 use parking_lot::Mutex;
 use reqwest::StatusCode;
-use reqwest::header::{AUTHORIZATION, HeaderValue};
+use reqwest::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue};
 use std::time::Duration;
 use tokio::time::Instant;
 use trued_model::client::MAX_USER_CHARS;
 use trued_model::id::RepositoryId;
 use trued_model::operator::Operator;
+use trued_model::permissions::ANONYMOUS_USER;
 use trued_runtime::http::{TrustedRoots, client_builder};
 use trued_runtime::telemetry::with_causes;
 
@@ -31,25 +37,41 @@ const USER_HEADER: &str = "trued-user";
 /// Response header that repeats the fingerprint of the SSH key that the forge recognized.
 const SSH_KEY_HEADER: &str = "trued-ssh-key";
 
+const ADVERTISEMENT_TYPE: &str = "application/x-git-upload-pack-advertisement";
+
 /// Client for an external authorization endpoint.
 #[derive(Debug)]
 pub struct ForgeAuthorizer {
     http: reqwest::Client,
     url: reqwest::Url,
+    /// Set if the URL is a template for advertisements.
+    upstreams: Option<Upstreams>,
+    /// Makes the names of such a forge's users, which are logged, useless for guessing secrets.
+    user_key: [u8; 32],
     cache_ttl: Duration,
-    /// Keyed by a digest of the request, so no secret is stored.
-    cache: Mutex<LruCache<[u8; 32], CachedDecision>>,
+    grace: Duration,
+    cache: Mutex<LruCache<CacheKey, CachedDecision>>,
+}
+
+/// Digests, so that no secret is stored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+struct CacheKey {
+    credentials: blake3::Hash,
+    request: blake3::Hash,
 }
 
 #[derive(Debug)]
 struct CachedDecision {
     decision: AuthDecision,
     expires_at: Instant,
+    /// Until when it stands in for the forge. Only an allowed read has a grace period.
+    grace_until: Instant,
 }
 
 impl ForgeAuthorizer {
     /// Fails unless `url` is an HTTP or HTTPS URL.
     pub fn new(url: &str, roots: &TrustedRoots, cache_ttl: Duration) -> anyhow::Result<Self> {
+        let upstreams = Upstreams::new(url);
         let url: reqwest::Url =
             url.parse().with_context(|| format!("{url:?} is not a valid URL"))?;
         anyhow::ensure!(
@@ -61,7 +83,29 @@ impl ForgeAuthorizer {
             .connect_timeout(CONNECT_TIMEOUT)
             .build()
             .context("cannot create an HTTP client")?;
-        Ok(Self { http, url, cache_ttl, cache: Mutex::new(LruCache::new(MAX_CACHE_ENTRIES)) })
+        anyhow::ensure!(
+            upstreams.is_none() || url.path().contains("/%7Brepository%7D"),
+            "{{repository}} in router.authorizer must follow a slash in its path"
+        );
+        let user_key = trued_runtime::random::secret()?;
+        let cache = Mutex::new(LruCache::new(MAX_CACHE_ENTRIES));
+        Ok(Self { http, url, upstreams, user_key, cache_ttl, grace: Duration::ZERO, cache })
+    }
+
+    /// Lets a read that was allowed continue for this long while the forge is down.
+    pub fn with_grace(self, grace: Duration) -> Self {
+        Self { grace, ..self }
+    }
+
+    pub(super) fn with_mirrors(mut self, db: &trued_db::Database) -> Self {
+        if let Some(upstreams) = &mut self.upstreams {
+            upstreams.database = Some(db.clone());
+        }
+        self
+    }
+
+    pub(super) const fn is_upstream(&self) -> bool {
+        self.upstreams.is_some()
     }
 
     /// Returns the cached decision, or requests a new one.
@@ -71,13 +115,40 @@ impl ForgeAuthorizer {
         target: AuthTarget<'_>,
         credentials: Option<&ClientCredentials>,
     ) -> AuthDecision {
-        let query = vec![("repository", target.name), ("access", access.as_str())];
-        self.decide(query, target.id, credentials).await
+        let Some(upstreams) = &self.upstreams else {
+            let query = vec![("repository", target.name), ("access", access.as_str())];
+            return self.decide(query, target.id, credentials, access == Access::Read).await;
+        };
+        if ssh_identity(credentials).is_some() {
+            return AuthDecision::Unauthenticated;
+        }
+        if access != Access::Read {
+            return AuthDecision::Hidden;
+        }
+        let decision = match upstreams.advertisement(target.name).await {
+            Ok(Some(url)) => {
+                let key = cache_key(&[("upstream", &url)], None, credentials);
+                self.cached_or(key, true, self.request_advertisement(&url, credentials)).await
+            }
+            Ok(None) => AuthDecision::Hidden,
+            Err(_) => AuthDecision::Unavailable,
+        };
+        match decision {
+            // Git sends its credentials only after a challenge, and they may not need the forge.
+            AuthDecision::Unavailable if credentials.is_none() => AuthDecision::Unauthenticated,
+            // Or invalid credentials would show which names are mirrors of this forge.
+            AuthDecision::Unauthenticated => AuthDecision::Hidden,
+            decision => decision,
+        }
     }
 
     /// Looks up the user of credentials, independently of any repository.
     pub(super) async fn authenticate(&self, credentials: &ClientCredentials) -> AuthDecision {
-        self.decide(Vec::new(), None, Some(credentials)).await
+        match (&self.upstreams, credentials) {
+            (None, _) => self.decide(Vec::new(), None, Some(credentials), false).await,
+            (Some(_), ClientCredentials::Http { .. }) => AuthDecision::Hidden,
+            (Some(_), ClientCredentials::Ssh(_)) => AuthDecision::Unauthenticated,
+        }
     }
 
     async fn decide<'a>(
@@ -85,60 +156,146 @@ impl ForgeAuthorizer {
         mut query: Vec<(&'a str, &'a str)>,
         repository: Option<RepositoryId>,
         credentials: Option<&'a ClientCredentials>,
+        is_read: bool,
     ) -> AuthDecision {
         if let Some(identity) = ssh_identity(credentials) {
             query.extend(identity.forge_parameters());
         }
-
         let key = cache_key(&query, repository, credentials);
+        self.cached_or(key, is_read, self.request_decision(&query, credentials)).await
+    }
+
+    /// `request` gives `None` if the forge is down.
+    async fn cached_or(
+        &self,
+        key: CacheKey,
+        is_read: bool,
+        request: impl Future<Output = Option<AuthDecision>>,
+    ) -> AuthDecision {
         if let Some(cached) = self.cached(&key, Instant::now()) {
             return cached;
         }
-
-        let decision = self.request_decision(&query, credentials).await;
-        // An outage is not cached, so that access resumes as soon as the forge does.
-        if decision != AuthDecision::Unavailable {
-            self.cache_decision(key, &decision, Instant::now());
+        match request.await {
+            None => self.within_grace(&key, Instant::now()).unwrap_or(AuthDecision::Unavailable),
+            // An outage is not cached, so that access resumes as soon as the forge does.
+            Some(AuthDecision::Unavailable) => AuthDecision::Unavailable,
+            Some(decision) => {
+                if decision == AuthDecision::Unauthenticated {
+                    self.end_grace(key.credentials);
+                }
+                let has_grace = is_read && matches!(decision, AuthDecision::Allowed(_));
+                let grace = if has_grace { self.grace } else { Duration::ZERO };
+                self.cache_decision(key, &decision, grace, Instant::now());
+                decision
+            }
         }
-        decision
+    }
+
+    async fn request_advertisement(
+        &self,
+        url: &str,
+        credentials: Option<&ClientCredentials>,
+    ) -> Option<AuthDecision> {
+        // In this version, the forge lists no refs.
+        let request = self.http.get(url).header("git-protocol", "version=2");
+        let response = send(request, credentials).await?;
+        let status = response.status();
+        let media = response.headers().get(CONTENT_TYPE).and_then(|value| value.to_str().ok());
+        let is_advertisement = media.is_some_and(|media| media.starts_with(ADVERTISEMENT_TYPE));
+        Some(match status {
+            StatusCode::OK if is_advertisement => {
+                AuthDecision::Allowed(self.user_of(credentials).as_str().into())
+            }
+            StatusCode::TOO_MANY_REQUESTS => AuthDecision::Unavailable,
+            StatusCode::UNAUTHORIZED => AuthDecision::Unauthenticated,
+            _ => AuthDecision::Hidden,
+        })
+    }
+
+    /// The forge names no user, and quotas must still tell its clients apart.
+    fn user_of(&self, credentials: Option<&ClientCredentials>) -> String {
+        match credentials {
+            Some(ClientCredentials::Http { header, .. }) => {
+                format!(
+                    "forge-{:.12}",
+                    blake3::keyed_hash(&self.user_key, header.as_bytes()).to_hex().as_str()
+                )
+            }
+            Some(ClientCredentials::Ssh(_)) | None => ANONYMOUS_USER.to_owned(),
+        }
     }
 
     async fn request_decision(
         &self,
         query: &[(&str, &str)],
         credentials: Option<&ClientCredentials>,
-    ) -> AuthDecision {
-        let mut request = self.http.get(self.url.clone()).query(query);
-        if let Some(ClientCredentials::Http { header, .. }) = credentials {
-            request = request.header(AUTHORIZATION, header);
-        }
-        match request.send().await {
-            Ok(response) => match ssh_identity(credentials) {
-                Some(identity) => decision_for_ssh_key(&response, identity.fingerprint()),
-                // A forge may require a repository. Retrying would not help.
-                None if query.is_empty() && response.status() == StatusCode::BAD_REQUEST => {
-                    AuthDecision::Hidden
-                }
-                None => decision_for_status(response.status(), response.headers().get(USER_HEADER)),
-            },
-            Err(error) => {
-                let error = error.without_url();
-                tracing::warn!(error = with_causes(&error), "authorizer request failed");
-                AuthDecision::Unavailable
+    ) -> Option<AuthDecision> {
+        let response = send(self.http.get(self.url.clone()).query(query), credentials).await?;
+        Some(match ssh_identity(credentials) {
+            Some(identity) => decision_for_ssh_key(&response, identity.fingerprint()),
+            // A forge may require a repository. Retrying would not help.
+            None if query.is_empty() && response.status() == StatusCode::BAD_REQUEST => {
+                AuthDecision::Hidden
             }
-        }
+            None => decision_for_status(response.status(), response.headers().get(USER_HEADER)),
+        })
     }
 
-    fn cached(&self, key: &[u8; 32], now: Instant) -> Option<AuthDecision> {
+    fn cached(&self, key: &CacheKey, now: Instant) -> Option<AuthDecision> {
         let mut cache = self.cache.lock();
         let cached = cache.get(key).filter(|cached| cached.expires_at > now)?;
         Some(cached.decision.clone())
     }
 
-    fn cache_decision(&self, key: [u8; 32], decision: &AuthDecision, now: Instant) {
-        let expires_at = now + self.cache_ttl;
-        self.cache.lock().insert(key, CachedDecision { decision: decision.clone(), expires_at });
+    fn cache_decision(
+        &self,
+        key: CacheKey,
+        decision: &AuthDecision,
+        grace: Duration,
+        now: Instant,
+    ) {
+        let decision = decision.clone();
+        let cached =
+            CachedDecision { decision, expires_at: now + self.cache_ttl, grace_until: now + grace };
+        self.cache.lock().insert(key, cached);
     }
+
+    /// Credentials that the forge no longer knows have no grace for any repository.
+    fn end_grace(&self, credentials: blake3::Hash) {
+        // Git begins every fetch without credentials.
+        if self.grace.is_zero() || credentials == blake3::hash(b"") {
+            return;
+        }
+        let mut cache = self.cache.lock();
+        for (_, cached) in cache.iter_mut().filter(|(key, _)| key.credentials == credentials) {
+            cached.grace_until = Instant::now();
+        }
+    }
+
+    /// Also caches the decision again, so that not every request waits for a forge that hangs.
+    fn within_grace(&self, key: &CacheKey, now: Instant) -> Option<AuthDecision> {
+        let mut cache = self.cache.lock();
+        let cached = cache.get_mut(key).filter(|cached| cached.grace_until > now)?;
+        cached.expires_at = cached.grace_until.min(now + self.cache_ttl);
+        Some(cached.decision.clone())
+    }
+}
+
+/// Returns `None` if the forge is down. A status that a client can provoke, such as 429, is not.
+async fn send(
+    mut request: reqwest::RequestBuilder,
+    credentials: Option<&ClientCredentials>,
+) -> Option<reqwest::Response> {
+    if let Some(ClientCredentials::Http { header, .. }) = credentials {
+        request = request.header(AUTHORIZATION, header);
+    }
+    let result = request.send().await.and_then(|response| {
+        if response.status().is_server_error() { response.error_for_status() } else { Ok(response) }
+    });
+    let log = |error: reqwest::Error| {
+        tracing::warn!(error = with_causes(&error.without_url()), "authorizer request failed");
+    };
+    result.map_err(log).ok()
 }
 
 fn decision_for_ssh_key(response: &reqwest::Response, fingerprint: &str) -> AuthDecision {
@@ -180,7 +337,7 @@ fn cache_key(
     query: &[(&str, &str)],
     repository: Option<RepositoryId>,
     credentials: Option<&ClientCredentials>,
-) -> [u8; 32] {
+) -> CacheKey {
     let mut hasher = blake3::Hasher::new();
     let id = repository.map(|id| id.0.to_string()).unwrap_or_default();
     let header = match credentials {
@@ -190,11 +347,11 @@ fn cache_key(
     let parameters = query.iter().flat_map(|(name, value)| [*name, *value]);
 
     // Length prefixes keep one field from passing as the start of the next.
-    for field in [id.as_str(), header].into_iter().chain(parameters) {
+    for field in [id.as_str()].into_iter().chain(parameters) {
         hasher.update(&field.len().to_le_bytes());
         hasher.update(field.as_bytes());
     }
-    *hasher.finalize().as_bytes()
+    CacheKey { credentials: blake3::hash(header.as_bytes()), request: hasher.finalize() }
 }
 
 #[cfg(test)]
@@ -253,10 +410,10 @@ mod tests {
     fn decision_in_use_survives_a_flood_but_still_expires() {
         let ttl = Duration::from_secs(5);
         let forge = ForgeAuthorizer::new("http://forge/", &TrustedRoots::default(), ttl).unwrap();
-        let key = |number: usize| *blake3::hash(&number.to_le_bytes()).as_bytes();
+        let key = |number: usize| cache_key(&[("number", &number.to_string())], None, None);
         let now = Instant::now();
         for number in 0..=MAX_CACHE_ENTRIES {
-            forge.cache_decision(key(number), &AuthDecision::Hidden, now);
+            forge.cache_decision(key(number), &AuthDecision::Hidden, Duration::ZERO, now);
             assert!(forge.cached(&key(0), now + ttl / 2).is_some());
         }
         assert_eq!(forge.cached(&key(1), now), None);

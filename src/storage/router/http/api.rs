@@ -43,7 +43,7 @@ use trued_runtime::memory::Account;
 
 use super::{
     AuthHeaderError, HttpFrontend, MALFORMED_CREDENTIALS, ROUTE_HEADER, base_url, cors,
-    parse_credentials, responses,
+    parse_credentials, responses, warnings,
 };
 use crate::authorize::{Access, ClientCredentials};
 use crate::service::{
@@ -178,7 +178,13 @@ where
             let (head, body) = reply.into_parts();
             // The body has its own reservation. A `length` would request another, whose refusal
             // would report a completed write as failed.
-            Ok(GitResponse { body, length: None, failed: false, head: Some(Box::new(head)) })
+            Ok(GitResponse {
+                body,
+                length: None,
+                failed: false,
+                head: Some(Box::new(head)),
+                warning: None,
+            })
         })
     };
     let Caller { credentials, address, connection, route_override } = caller;
@@ -191,6 +197,8 @@ where
         route_override,
         call: GitCall::Content(ContentCall { access, is_write, run: Box::new(run) }),
     };
-    let GitResponse { head, body, .. } = frontend.service.clone().oneshot(request).await?;
-    Ok(Reply::from_parts(*head.ok_or_else(errors::unexpected_answer)?, body))
+    let GitResponse { head, body, warning, .. } = frontend.service.clone().oneshot(request).await?;
+    let mut head = head.ok_or_else(errors::unexpected_answer)?;
+    warnings::add_header(&mut head.headers, warning.as_deref());
+    Ok(Reply::from_parts(*head, body))
 }

@@ -1,9 +1,14 @@
 //! The authorization layer: resolves the repository name and checks the client's access.
 
+use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use tower::ServiceExt as _;
+use trued_db::Database;
+use trued_db::storage::mirrors::prefixes;
 use trued_model::client::Client;
+use trued_replication::creation::CreationQuota;
 
 use super::context::RequestContext;
 use super::recheck::{AccessClaim, Proof};
@@ -14,8 +19,13 @@ use super::{
 };
 use crate::authorize::{Access, AuthDecision, AuthTarget, Authorizer};
 use crate::lfs::{LfsContext, LfsToken};
-use crate::route_cache::RouteCache;
+use crate::route_cache::{DatabaseDown, RouteCache};
 use crate::target::GitRequestTarget;
+
+/// One address may ask for this many unknown names below mirrored prefixes in this time. Each costs
+/// the upstream a request, and a CI job with many submodules asks for some tens at once.
+pub(super) const MAX_LOOKUPS: usize = 50;
+pub(super) const LOOKUP_WINDOW: Duration = Duration::from_secs(10);
 
 /// Turns a [`GitRequest`] into an [`AuthorizedRequest`].
 pub(super) struct Authorization {
@@ -23,6 +33,8 @@ pub(super) struct Authorization {
     pub(super) route_cache: Arc<RouteCache>,
     pub(super) limits: Arc<ConcurrencyLimits>,
     pub(super) lfs: Option<Arc<LfsContext>>,
+    pub(super) database: Database,
+    pub(super) lookups: CreationQuota,
 }
 
 impl Authorization {
@@ -48,11 +60,19 @@ impl Authorization {
             .filter(|token| token.access == access && token.expires_at > lfs.clock.now())
     }
 
+    fn count_lookup(&self, address: IpAddr, target: &GitRequestTarget) -> Result<(), GitError> {
+        if self.lookups.allows_lookup(address, target.bare_name()) {
+            return Ok(());
+        }
+        Err(GitError::Overloaded("too many requests for new mirrors; try again later".to_owned()))
+    }
+
     async fn check(&self, request: GitRequest) -> Result<AuthorizedRequest, Rejection> {
         let GitRequest { name, credentials, address, connection, protocol, route_override, call } =
             request;
+        let arrived = tokio::time::Instant::now();
         let access = call.access();
-        let target = GitRequestTarget::new(name, call.endpoint())
+        let mut target = GitRequestTarget::new(name, call.endpoint())
             .ok_or(Rejection::from(GitError::NotFound))?;
         // Git always tries without credentials first, so do not count that as a rejection.
         let challenge = match credentials {
@@ -78,10 +98,26 @@ impl Authorization {
         }
 
         // Access depends on the repository's current name, which only the route has.
-        let route = match access {
+        let mut route = match access {
             Access::Read => self.route_cache.resolve_for_read(&target).await,
             Access::Write | Access::Admin => self.route_cache.resolve(&target).await,
         };
+        let mut prefix = None;
+        if matches!(route, Ok(None)) && access == Access::Read {
+            match prefixes::covering(&self.database, &target.name).await {
+                Ok(covering) => prefix = covering,
+                Err(_) => route = Err(DatabaseDown),
+            }
+        }
+        // Forges ignore case, so every spelling means the one mirror.
+        if prefix.is_some() && target.name.contains(|letter: char| letter.is_ascii_uppercase()) {
+            target.name.make_ascii_lowercase();
+            route = self.route_cache.resolve(&target).await;
+        }
+        let prefix = prefix.filter(|_| matches!(route, Ok(None)));
+        if prefix.is_some() && self.authorizer.asks_upstream(credentials.as_ref()) {
+            self.count_lookup(address, &target)?;
+        }
         let found = route.as_ref().ok().and_then(Option::as_deref);
         let auth_target = AuthTarget::resolved(&target, found);
 
@@ -103,12 +139,16 @@ impl Authorization {
 
         match decision {
             AuthDecision::Allowed(allowance) => {
+                if prefix.is_some() {
+                    self.count_lookup(address, &target)?;
+                }
                 let user = &claim.granted.get_or_init(|| allowance).user;
                 let client = Client::new(user, address);
                 let call = guard_body(call, &claim, auth_target);
                 connection.assign(&client)?;
-                let context = RequestContext { target, client, claim, protocol, route_override };
-                Ok(AuthorizedRequest { context, route, call, shed: None })
+                let context =
+                    RequestContext { target, client, claim, protocol, route_override, arrived };
+                Ok(AuthorizedRequest { context, route, prefix, call, shed: None })
             }
             AuthDecision::Hidden => Err(Rejection::from(GitError::NotFound)),
             AuthDecision::Unauthenticated => Err(challenge),

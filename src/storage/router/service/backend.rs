@@ -6,6 +6,7 @@ use trued_replication::creation::RepositoryCreator;
 use trued_replication::push::PushCoordinator;
 use trued_replication::reads::ReadRouter;
 
+use super::mirror_waits::MirrorWaits;
 use super::ref_locks::RefLocks;
 use crate::RouterSettings;
 use crate::lfs::LfsContext;
@@ -25,4 +26,5 @@ pub(crate) struct Backend {
     pub(crate) metrics: Arc<RouterMetrics>,
     pub(crate) lfs: Option<Arc<LfsContext>>,
     pub(crate) ref_locks: RefLocks,
+    pub(crate) mirror_waits: MirrorWaits,
 }

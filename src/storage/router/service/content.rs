@@ -150,7 +150,14 @@ impl ContentSession {
         query: &ContentQuery,
         not_found: &str,
     ) -> Result<ContentReply, ContentError> {
-        let reply = self.ask_replica(query).await?;
+        let mut reply = self.ask_replica(query).await?;
+        if reply.answer == Answer::NotFound(Missing::Name) {
+            let route = self.current_route().await?;
+            if let Some(pulled) = self.backend.await_missing(&self.context, &route).await? {
+                *self.route.lock() = Some(pulled);
+                reply = self.ask_replica(query).await?;
+            }
+        }
         let missing = match &reply.answer {
             Answer::NotFound(Missing::Name | Missing::Path) => not_found,
             Answer::NotFound(Missing::MergeBase) => "No common ancestor between the commits",

@@ -14,4 +14,5 @@ pub(super) struct RequestContext {
     pub(super) claim: Arc<AccessClaim>,
     pub(super) protocol: Option<&'static str>,
     pub(super) route_override: Option<String>,
+    pub(super) arrived: tokio::time::Instant,
 }

@@ -4,8 +4,10 @@ use std::sync::Arc;
 
 use trued_model::refusal::Refusal;
 use trued_model::request_counts::RequestKind;
+use trued_model::wire::read::ReadService;
 
 use super::error::LOOKUP_FAILED_MESSAGE;
+use super::mirrors::Need;
 use super::request::AuthorizedRequest;
 use super::{Backend, ContentSession, GitCall, GitError, GitResponse, Rejection};
 use crate::authorize::Access;
@@ -13,9 +15,33 @@ use crate::route_cache::DatabaseDown;
 
 pub(super) async fn dispatch(
     backend: Arc<Backend>,
+    mut request: AuthorizedRequest,
+) -> Result<GitResponse, Rejection> {
+    let AuthorizedRequest { context, route, prefix, call, .. } = &mut request;
+    if let Some(prefix) = prefix {
+        *route = Ok(backend.create_mirror(context, prefix).await?);
+    }
+    let need = match call {
+        GitCall::Read { service: ReadService::UploadPack, .. } | GitCall::Lfs(_) => Need::FollowUp,
+        _ => Need::Fresh,
+    };
+    let mut warning = None;
+    if call.access() == Access::Read
+        && let Ok(Some(route)) = route
+    {
+        let awaited = backend.await_pull(context, Arc::clone(route), need).await?;
+        *route = awaited.route;
+        warning = awaited.warning;
+    }
+    let response = serve(backend, request).await?;
+    Ok(GitResponse { warning, ..response })
+}
+
+async fn serve(
+    backend: Arc<Backend>,
     request: AuthorizedRequest,
 ) -> Result<GitResponse, Rejection> {
-    let AuthorizedRequest { context, route, call, shed } = request;
+    let AuthorizedRequest { context, route, call, shed, .. } = request;
     if let Some(limit) = shed
         && let GitCall::Push(body) = call
     {

@@ -100,10 +100,10 @@ impl ConcurrencyLimits {
         }
         let permit = self.authorized.try_acquire(&request.context.client)?;
         let mut memory = self.memory.reserve(&request.context.client, REQUEST_MEMORY)?;
-        let GitResponse { body, length, failed, head } = next.oneshot(request).await?;
+        let response = next.oneshot(request).await?;
         // Only advertisements and LFS batches are larger, and they change nothing.
-        memory.grow_to(length.unwrap_or(0))?;
-        Ok(GitResponse { body: hold(body, (permit, write_permit, memory)), length, failed, head })
+        memory.grow_to(response.length.unwrap_or(0))?;
+        Ok(GitResponse { body: hold(response.body, (permit, write_permit, memory)), ..response })
     }
 }
 

@@ -90,7 +90,18 @@ impl Backend {
             let route_override = context.route_override.as_deref();
             let read_context = self.reads.context(&route, &context.client, route_override).await?;
             let resolve = || self.route_cache.resolve(&context.target);
-            self.reads.begin(route, resolve, &read_context, options, replay).await
+            let again = replay.as_ref().and_then(ReplayableBody::try_clone);
+            let first =
+                self.reads.begin(Arc::clone(&route), resolve, &read_context, options, replay);
+            let started = first.await?;
+            if let Remainder::Failed(failure) = &started.rest
+                && matches!(failure.kind, FailureKind::Rejected | FailureKind::UnknownObject)
+                && again.is_some()
+                && let Ok(Some(route)) = self.await_missing(context, &route).await
+            {
+                return self.reads.begin(route, resolve, &read_context, options, again).await;
+            }
+            Ok(started)
         };
 
         match begin.await {

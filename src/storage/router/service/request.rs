@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use trued_db::serving::routing::Route;
+use trued_model::mirror::MirroredPrefix;
 use trued_model::wire::read::ReadService;
 use trued_runtime::body::ByteStream;
 use trued_runtime::fair_share::LimitReached;
@@ -37,6 +38,8 @@ pub(super) struct AuthorizedRequest {
     pub(super) context: RequestContext,
     /// The result of the lookup. `None` if the repository does not exist.
     pub(super) route: Result<Option<Arc<Route>>, DatabaseDown>,
+    /// Set for a read of a name that no repository has, below a mirrored prefix.
+    pub(super) prefix: Option<MirroredPrefix>,
     pub(super) call: GitCall,
     /// Set for a push that must be refused. Git shows the reason only in a status report.
     pub(super) shed: Option<LimitReached>,

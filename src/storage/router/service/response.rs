@@ -16,6 +16,8 @@ pub struct GitResponse {
     pub failed: bool,
     /// The status and the headers. Only the content API sets them.
     pub head: Option<Box<Parts>>,
+    /// Tells the client that a mirror's data may be old.
+    pub warning: Option<String>,
 }
 
 impl GitResponse {
@@ -26,6 +28,6 @@ impl GitResponse {
 
     /// Creates a response that is still being produced.
     pub(crate) fn streaming(body: ByteStream) -> Self {
-        Self { body, length: None, failed: false, head: None }
+        Self { body, length: None, failed: false, head: None, warning: None }
     }
 }

@@ -227,7 +227,14 @@ impl Bridge<'_> {
             }
         }
         self.send(&head).await?;
-        self.relay(GitResponse { body: packets.rest(), length: None, failed, head: None }).await
+        self.relay(GitResponse {
+            body: packets.rest(),
+            length: None,
+            failed,
+            head: None,
+            warning: None,
+        })
+        .await
     }
 
     async fn read(
@@ -239,6 +246,7 @@ impl Bridge<'_> {
     }
 
     async fn call(&mut self, call: GitCall) -> Result<GitResponse, SessionError> {
+        let is_first = matches!(call, GitCall::AdvertiseFetch);
         let request = GitRequest {
             name: self.session.name.clone(),
             credentials: self.session.credentials.clone(),
@@ -249,11 +257,16 @@ impl Bridge<'_> {
             call,
         };
         let is_anonymous = request.credentials.is_none();
-        self.service.clone().oneshot(request).await.map_err(|error| match error {
-            GitError::Unauthenticated if is_anonymous => SessionError::Anonymous,
-            GitError::Unauthenticated => SessionError::Unauthenticated,
-            error => SessionError::Service(error),
-        })
+        let response =
+            self.service.clone().oneshot(request).await.map_err(|error| match error {
+                GitError::Unauthenticated if is_anonymous => SessionError::Anonymous,
+                GitError::Unauthenticated => SessionError::Unauthenticated,
+                error => SessionError::Service(error),
+            })?;
+        if let Some(warning) = response.warning.as_ref().filter(|_| is_first) {
+            self.print(&format!("warning: {warning}\n")).await;
+        }
+        Ok(response)
     }
 
     /// Copies a response to the client, and then fails the session if it contained git's error.

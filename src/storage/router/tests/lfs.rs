@@ -5,9 +5,9 @@ use crate::lfs::{LfsToken, TOKEN_HEADER};
 use reqwest::{Method, RequestBuilder};
 use serde_json::{Value, json};
 use trued_db::access::tokens;
-use trued_db::storage::mirrors::{self, MirrorSettings};
+use trued_db::storage::mirrors;
 use trued_model::lfs::LfsState;
-use trued_model::mirror::RefPatterns;
+use trued_model::mirror::{MirrorSettings, RefPatterns};
 use trued_model::token::TokenKind;
 use trued_model::write_gate::Permit;
 use trued_object_store::lfs::{LfsObject, LfsStore};
@@ -304,12 +304,14 @@ async fn authorizes_like_git_and_separates_repositories() {
 
     let url = "https://upstream.example/it";
     let mirror = MirrorSettings {
-        url,
-        refs: &RefPatterns::new(&["refs/*"]),
-        interval: Duration::from_mins(1),
+        url: url.to_owned(),
+        refs: RefPatterns::new(&["refs/*"]),
+        interval_ms: Duration::from_mins(1).into(),
+        max_staleness_ms: None,
+        protected: false,
         credentials: None,
     };
-    mirrors::set(db, Permit::for_repair(IT), mirror).await.unwrap();
+    mirrors::set(db, Permit::for_repair(IT), &mirror).await.unwrap();
     for request in [
         lfs.batch("team/new", writer, "upload", stored),
         lfs.request(Method::PUT, &object_path("team/new", stored), writer),

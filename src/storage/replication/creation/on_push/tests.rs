@@ -126,6 +126,7 @@ async fn one_of_two_racing_requests_creates_the_repository() {
         object_format: ObjectFormat::Sha256,
         is_charged: false,
         reason: "created by a test",
+        mirror: None,
     };
     let racing = join_all((0..2).map(|_| creator.create_new(request))).await;
     assert_eq!(racing.into_iter().map(Result::unwrap).filter(|is_new| *is_new).count(), 1);

@@ -173,8 +173,14 @@ impl ContentSession {
 
         let route = route.map_err(|_| ContentError::unavailable(LOOKUP_FAILED_MESSAGE))?;
         let client = Client::new(&claim.granted.get_or_init(|| allowance).user, claim.address);
-        let context =
-            RequestContext { target, client, claim, protocol: None, route_override: None };
+        let context = RequestContext {
+            target,
+            client,
+            claim,
+            protocol: None,
+            route_override: None,
+            arrived: self.context.arrived,
+        };
         Ok(Self::new(Arc::clone(&self.backend), context, route))
     }
 

@@ -109,6 +109,7 @@ impl ContentSession {
             object_format: options.format,
             is_charged: right.is_charged(),
             reason: "created through the content API",
+            mirror: None,
         };
         if !self.backend.creator.create_new(request).await? {
             return Err(ContentError::name_taken());

@@ -149,7 +149,15 @@ impl Negotiation {
         pktline::flush(&mut reply);
         bridge.send(&reply).await?;
         self.shallow_list = Some(list);
-        bridge.relay(GitResponse { body: response.rest(), length: None, failed, head: None }).await
+        bridge
+            .relay(GitResponse {
+                body: response.rest(),
+                length: None,
+                failed,
+                head: None,
+                warning: None,
+            })
+            .await
     }
 
     /// Forwards one round. If it is the last, relays the pack too.
@@ -199,7 +207,15 @@ impl Negotiation {
 
         bridge.send(&reply).await?;
         let failed = failed || is_error;
-        bridge.relay(GitResponse { body: response.rest(), length: None, failed, head: None }).await
+        bridge
+            .relay(GitResponse {
+                body: response.rest(),
+                length: None,
+                failed,
+                head: None,
+                warning: None,
+            })
+            .await
     }
 
     fn encode_round(&self, round: &Round) -> Bytes {

@@ -88,7 +88,13 @@ async fn read_body(body: ByteStream) -> Result<Vec<u8>, GitError> {
 /// Returns a response in small blocks, so that packets are split.
 fn response(bytes: &[u8], failed: bool) -> GitResponse {
     let blocks: Vec<_> = bytes.chunks(37).map(|block| Ok(Bytes::copy_from_slice(block))).collect();
-    GitResponse { body: stream::iter(blocks).boxed(), length: None, failed, head: None }
+    GitResponse {
+        body: stream::iter(blocks).boxed(),
+        length: None,
+        failed,
+        head: None,
+        warning: None,
+    }
 }
 
 /// A repository named `origin`, formerly `old`, and a directory for its clients.
