@@ -70,11 +70,11 @@ operations! {
     }
 }
 
-/// Request to make an existing repository a mirror.
+/// Request to make an existing repository a mirror, or to mirror a prefix.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct AddMirrorRequest {
-    /// Repository name.
+    /// Repository name, or `OWNER/*` or `*` to mirror each name below on its first read.
     pub name: String,
     /// HTTP, HTTPS or SSH URL of the upstream, without credentials.
     pub url: String,
@@ -84,10 +84,17 @@ pub struct AddMirrorRequest {
     /// Time between pulls; null means five minutes.
     #[serde(default)]
     pub interval_ms: Option<Millis>,
+    /// How old the last pull may be before a read waits for another; null means no limit.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_staleness_ms: Option<Millis>,
+    /// Whether pulls obey the branch rules against rewriting and deletion.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub protected: Option<bool>,
     /// Credentials for the upstream.
     #[serde(default)]
     pub credentials: MirrorCredentials,
-    /// Accept a repository that has refs. Pulls overwrite and delete them.
+    /// Accept a repository that has refs. Pulls overwrite and delete them. For a prefix, accept
+    /// that anonymous clients can read what its credentials reach.
     #[serde(default)]
     pub overwrite: bool,
     /// Reason for the audit log.
@@ -107,10 +114,13 @@ pub struct AddMirrorResponse {
     pub changed: bool,
     /// Whether the repository has refs; null in a dry run if it does not exist.
     pub has_refs: Option<bool>,
+    /// Whether anonymous clients could read the private repositories of a prefix.
+    #[serde(default)]
+    pub exposes_private: bool,
 }
 
 /// Request to change a mirror. Omitted settings are kept.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct SetMirrorRequest {
     /// Patterns of the refs to mirror.
@@ -119,6 +129,18 @@ pub struct SetMirrorRequest {
     /// Time between pulls.
     #[serde(default)]
     pub interval_ms: Option<Millis>,
+    /// How old the last pull may be before a read waits for another; null means no change.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_staleness_ms: Option<Millis>,
+    /// Whether pulls obey the branch rules against rewriting and deletion.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub protected: Option<bool>,
+    /// Remove the limit on staleness.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unlimited_staleness: bool,
+    /// Let the next pull follow what branch rules refuse, and trust a replaced upstream.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub accept: bool,
     /// Credentials that replace all stored ones.
     #[serde(default)]
     pub credentials: Option<MirrorCredentials>,
@@ -147,6 +169,9 @@ pub struct RemoveMirrorRequest {
 pub struct MirrorList {
     /// Mirrors, sorted by repository ID.
     pub mirrors: Vec<MirrorDetails>,
+    /// The mirrored prefixes, such as `acme/*`. Only the first page has them.
+    #[serde(default)]
+    pub prefixes: Vec<MirrorDetails>,
     /// Value of `after` for the next page; null on the last page.
     pub next: Option<String>,
 }
@@ -162,6 +187,15 @@ pub struct MirrorDetails {
     pub refs: Vec<String>,
     /// Time between pulls.
     pub interval_ms: Millis,
+    /// How old the last pull may be before a read waits for another; null for no limit.
+    #[serde(default)]
+    pub max_staleness_ms: Option<Millis>,
+    /// Whether pulls obey the branch rules against rewriting and deletion.
+    #[serde(default)]
+    pub protected: bool,
+    /// What the mirror has not followed, or why the upstream's tokens cannot read it.
+    #[serde(default)]
+    pub held: Option<String>,
     /// When the next pull is due.
     pub due_at: Timestamp,
     /// Start of the last successful pull; null if there was none.

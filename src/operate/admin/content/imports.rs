@@ -4,7 +4,6 @@ use crate::change::Change;
 use crate::content::recovery;
 use crate::content::upload_body::UploadBody;
 use crate::error::AdminError;
-use crate::gate;
 use crate::state::Admin;
 use crate::validate::{check_minimum_factor, check_replication_factor};
 use serde_json::json;
@@ -14,6 +13,7 @@ use trued_api_types::{ImportQuery, ImportResult, ImportTarget};
 use trued_db::policy::fleet_settings;
 use trued_db::storage::repositories;
 use trued_db::topology::fileservers;
+use trued_db::write_gate;
 use trued_model::ByteSize;
 use trued_model::audit::AuditAction;
 use trued_model::checksum::RefTarget;
@@ -64,7 +64,11 @@ async fn create(
     };
     let is_restore = record.is_some() || query.ignore_storage_limit;
     let write = if is_restore { Write::Restore } else { Write::Create };
-    let permit = gate::permit_name(admin, operator, write, name, None).await?;
+    let mirror = record.as_ref().and_then(|record| record.mirror.as_ref());
+    let upstream = mirror.map(|mirror| mirror.settings.url.as_str());
+    let permit =
+        write_gate::permit_mirror_name(&admin.db, write, operator.into(), name, None, upstream);
+    let permit = permit.await??;
     let repository = describe(admin, name, query, record.as_ref()).await?;
     let factor = repository.replication_factor;
     let fleet = fileservers::all(&admin.db).await?;

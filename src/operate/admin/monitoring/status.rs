@@ -115,6 +115,8 @@ async fn read_all(admin: &Admin, db_error: Option<&str>) -> Result<FleetStatus, 
     let status = status?;
     let Details { traffic, fileservers, mut notes } = details?;
     notes.extend(notes::version_skew(&status.components, &all));
+    let held = trued_db::storage::mirrors::holds::examples(&admin.db).await?;
+    notes.extend(held.into_iter().map(|(name, reason)| format!("mirror {name}: {reason}")));
     let refused_owners = trued_db::storage::owners::refused(&admin.db).await?;
     Ok(FleetStatus { traffic, fileservers, refused_owners, notes, ..status })
 }

@@ -8,13 +8,13 @@ use std::time::Duration;
 use trued_db::access::components;
 use trued_db::serving::pushes::{self, OpenOutcome, OpenPushRequest, PushEntry};
 use trued_db::serving::request_minutes;
-use trued_db::storage::mirrors::{self, MirrorSettings};
+use trued_db::storage::mirrors;
 use trued_db::storage::{backups, repositories};
 use trued_db::testing::backlog::SyntheticBacklog;
 use trued_model::checksum::{Checksum, RefTarget};
 use trued_model::grant::Role;
 use trued_model::id::FileserverId;
-use trued_model::mirror::RefPatterns;
+use trued_model::mirror::{MirrorSettings, RefPatterns};
 use trued_model::request_counts::{RequestCounts, RequestKind};
 use trued_model::wire::push::{RefCommand, RefName};
 use trued_model::write_gate::Permit;
@@ -155,13 +155,16 @@ async fn repository_page_shows_push_log_mirror_and_backups() {
         backups::request(db, id, backups::BackupKind::Incremental).await.unwrap();
         let url = "https://example.com/a.git";
         let settings = MirrorSettings {
-            url,
-            refs: &RefPatterns::new(&["refs/heads/*"]),
-            interval: Duration::from_mins(5),
+            url: url.to_owned(),
+            refs: RefPatterns::new(&["refs/heads/*"]),
+            interval_ms: Duration::from_mins(5).into(),
+            max_staleness_ms: None,
+            protected: false,
             credentials: None,
         };
-        mirrors::set(db, Permit::for_repair(id), settings).await.unwrap();
-        mirrors::record_error(db, id, "connection refused").await.unwrap();
+        mirrors::set(db, Permit::for_repair(id), &settings).await.unwrap();
+        let stored = mirrors::by_id(db, id).await.unwrap().unwrap();
+        mirrors::record_error(db, &stored, "connection refused").await.unwrap();
         let page = get(&fixture, "/repositories/a").await;
         let mirror = section(&page, "mirror");
         assert!(mirror.contains(url) && mirror.contains("failed: connection refused"), "{mirror}");

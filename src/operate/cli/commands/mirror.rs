@@ -48,9 +48,11 @@ pub struct MirrorCommand {
 pub enum MirrorSubcommand {
     /// Mirror a remote repository. Creates the repository if it does not exist.
     ///
-    /// Workers pull from the upstream, and client pushes are refused.
+    /// Workers pull from the upstream, and client pushes are refused. With the name `OWNER/*` or
+    /// `*`, each repository below URL is mirrored on its first authorized read.
     #[command(after_help = examples(&[
         "trued mirror add team/site https://example.org/site.git --pull-interval 10m",
+        "trued mirror add 'acme/*' https://example.org/acme --max-staleness 0s",
     ]))]
     Add(AddMirrorArgs),
     /// List mirrors with their lag and last error.
@@ -74,6 +76,17 @@ pub enum MirrorSubcommand {
         #[command(flatten)]
         change: ChangeArgs,
     },
+    /// Let the next pull follow what branch rules refuse, and trust a replaced upstream.
+    ///
+    /// The readers of a replaced upstream can then read the old objects until they are purged. To
+    /// start afresh instead, remove the repository.
+    #[command(after_help = examples(&["trued mirror accept team/site --reason 'secret removed'"]))]
+    Accept {
+        /// Repository name.
+        name: String,
+        #[command(flatten)]
+        change: ChangeArgs,
+    },
     /// Request an immediate pull. Does not wait for it.
     #[command(after_help = examples(&["trued mirror sync team/site"]))]
     Sync {
@@ -94,7 +107,7 @@ pub enum MirrorSubcommand {
 
 #[derive(Debug, Args)]
 pub struct AddMirrorArgs {
-    /// Repository name.
+    /// Repository name, or a prefix such as 'acme/*'.
     name: String,
     /// HTTP, HTTPS or SSH URL of the upstream, without credentials.
     #[arg(id = "upstream", value_name = "URL")]
@@ -102,7 +115,8 @@ pub struct AddMirrorArgs {
     /// Object format of a new repository. By default this command queries the upstream.
     #[arg(long, value_name = "FORMAT")]
     object_format: Option<ObjectFormat>,
-    /// Convert a repository that has refs without confirmation.
+    /// Convert a repository that has refs, or expose a prefix to anonymous reads, without
+    /// confirmation.
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
@@ -116,6 +130,12 @@ pub struct MirrorSettingsArgs {
     /// Time between pulls. A new mirror defaults to 5m.
     #[arg(long = "pull-interval", value_name = "DURATION", value_parser = value::duration)]
     pub interval: Option<Duration>,
+    /// How old the last pull may be before a read waits for another, or `none`, the default.
+    #[arg(long, value_name = "DURATION", value_parser = staleness)]
+    pub max_staleness: Option<Staleness>,
+    /// Whether pulls obey the branch rules against rewriting and deletion.
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub protected: Option<bool>,
     /// Full ref name with at most one *; repeatable. A new mirror defaults to branches and tags.
     #[arg(long = "ref-pattern", value_name = "PATTERN")]
     pub refs: Vec<String>,
@@ -133,6 +153,29 @@ pub struct MirrorSettingsArgs {
     pub known_hosts_file: Option<PathBuf>,
 }
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Staleness {
+    Unlimited,
+    AtMost(Millis),
+}
+
+fn staleness(text: &str) -> Result<Staleness, String> {
+    match text {
+        "none" => Ok(Staleness::Unlimited),
+        "0" | "0s" => Ok(Staleness::AtMost(Millis::default())),
+        _ => value::duration(text).map(|limit| Staleness::AtMost(limit.into())),
+    }
+}
+
+impl MirrorSettingsArgs {
+    const fn max_staleness_ms(&self) -> Option<Millis> {
+        match self.max_staleness {
+            Some(Staleness::AtMost(limit)) => Some(limit),
+            Some(Staleness::Unlimited) | None => None,
+        }
+    }
+}
+
 pub async fn run(global: &GlobalArgs, args: MirrorCommand) -> anyhow::Result<Exit> {
     let client = ApiClient::new(global)?;
     let response: ChangeResponse = match args.subcommand {
@@ -146,11 +189,19 @@ pub async fn run(global: &GlobalArgs, args: MirrorCommand) -> anyhow::Result<Exi
         MirrorSubcommand::Set { name, settings, change } => {
             let request = SetMirrorRequest {
                 credentials: read_credentials(&settings)?,
+                max_staleness_ms: settings.max_staleness_ms(),
+                unlimited_staleness: settings.max_staleness == Some(Staleness::Unlimited),
+                protected: settings.protected,
+                accept: false,
                 refs: settings.refs,
                 interval_ms: settings.interval.map(Millis::from),
                 reason: change.reason,
                 dry_run: change.dry_run,
             };
+            client.call_with(SetMirror::new(&name), &request).await?
+        }
+        MirrorSubcommand::Accept { name, change: ChangeArgs { reason, dry_run } } => {
+            let request = SetMirrorRequest { accept: true, reason, dry_run, ..Default::default() };
             client.call_with(SetMirror::new(&name), &request).await?
         }
         MirrorSubcommand::Sync { name } => client.call(SyncMirror::new(&name)).await?,
@@ -172,6 +223,8 @@ async fn add(
         name,
         url,
         credentials: read_credentials(&settings)?.unwrap_or_default(),
+        max_staleness_ms: settings.max_staleness_ms(),
+        protected: settings.protected,
         refs: settings.refs,
         interval_ms: settings.interval.map(Millis::from),
         overwrite: false,
@@ -185,8 +238,12 @@ async fn add(
         return Ok(ChangeResponse { message: preview.message, changed: preview.changed });
     }
 
-    let repository_exists = preview.has_refs.is_some();
-    if !repository_exists {
+    if preview.exposes_private {
+        let consequence = "a router allows anonymous reads, so anyone can read the private \
+                           repositories that the credentials reach";
+        confirm_by_name(&request.name, consequence, yes)?;
+        request.overwrite = true;
+    } else if preview.has_refs.is_none() && !request.name.ends_with('*') {
         let format = match object_format {
             Some(format) => format,
             None => query_format(global, &request).await.context("cannot query the upstream")?,
@@ -251,13 +308,13 @@ async fn list(global: &GlobalArgs, client: &ApiClient) -> anyhow::Result<Exit> {
 
     output::print_value(global.output, &all, || {
         let columns = ["NAME", "UPSTREAM", "LAG", "LAST SUCCESS", "PROBLEM"];
-        output::table(&columns, all.mirrors.iter().map(table_row))
+        output::table(&columns, all.prefixes.iter().chain(&all.mirrors).map(table_row))
     })?;
     Ok(Exit::Done)
 }
 
 fn table_row(mirror: &MirrorDetails) -> Vec<String> {
-    let problem = mirror.error.as_ref().or(mirror.lfs_warning.as_ref());
+    let problem = mirror.error.as_ref().or(mirror.held.as_ref()).or(mirror.lfs_warning.as_ref());
     vec![
         mirror.name.clone(),
         mirror.url.clone(),

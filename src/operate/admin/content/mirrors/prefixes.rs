@@ -1,0 +1,190 @@
+//! Admin operations on a prefix whose repositories are mirrored on their first read.
+
+use super::settings::{audit_detail, change_detail, changed_settings, new_settings, parse_url};
+use crate::change::{Change, changed};
+use crate::error::AdminError;
+use crate::gate;
+use crate::state::Admin;
+use trued_api_types::{
+    AddMirrorRequest, AddMirrorResponse, ChangeResponse, MirrorDetails, RemoveMirrorRequest,
+    SetMirrorRequest,
+};
+use trued_db::storage::mirrors::{self, prefixes, reads};
+use trued_model::audit::AuditAction;
+use trued_model::goal::GoalEvent;
+use trued_model::mirror::MirroredPrefix;
+use trued_model::operator::Operator;
+use trued_model::write_gate::Write;
+use trued_model::{Millis, Timestamp};
+
+/// Routers compare every unknown name with all of them, and each fileserver stores them.
+const MAX_PREFIXES: usize = 1_000;
+
+pub(super) async fn list(admin: &Admin) -> Result<Vec<MirrorDetails>, AdminError> {
+    Ok(prefixes::all(&admin.db).await?.into_iter().map(details).collect())
+}
+
+pub(super) fn details(prefix: MirroredPrefix) -> MirrorDetails {
+    let name = prefix.pattern();
+    let settings = prefix.settings;
+    MirrorDetails {
+        name,
+        url: format!("{}*", settings.url),
+        refs: settings.refs.iter().map(str::to_owned).collect(),
+        interval_ms: settings.interval_ms,
+        max_staleness_ms: settings.max_staleness_ms,
+        protected: settings.protected,
+        held: None,
+        due_at: Timestamp::EPOCH,
+        pulled_at: None,
+        lag_ms: Millis::default(),
+        error: None,
+        lfs_warning: None,
+    }
+}
+
+/// Returns `None` if `pattern` is not the pattern of a mirrored prefix.
+pub(super) async fn find(
+    admin: &Admin,
+    pattern: &str,
+) -> Result<Option<MirroredPrefix>, AdminError> {
+    let Some(prefix) = MirroredPrefix::parse(pattern) else { return Ok(None) };
+    Ok(prefixes::covering(&admin.db, &prefix).await?.filter(|found| found.prefix == prefix))
+}
+
+pub(super) async fn add(
+    admin: &Admin,
+    operator: &Operator,
+    request: &AddMirrorRequest,
+) -> Result<AddMirrorResponse, AdminError> {
+    let prefix = MirroredPrefix::parse(&request.name).ok_or_else(|| {
+        AdminError::bad_request(format!("invalid prefix {:?}", request.name))
+            .hint("use OWNER/* with letters, digits, '.', '_' and '-', or * for a whole forge")
+    })?;
+    let base = request.url.trim_end_matches(".git").trim_end_matches('*').trim_end_matches('/');
+    let url = parse_url(&if base.ends_with(':') { base.to_owned() } else { format!("{base}/") })?;
+    let prefix = MirroredPrefix { prefix, settings: new_settings(admin, &url, request)? };
+    check_unused(admin, &prefix).await?;
+    gate::check_configurable(admin).await?;
+
+    let pattern = prefix.pattern();
+    let exposes_private =
+        prefix.settings.credentials.is_some() && reads::may_be_anonymous(&admin.db).await?;
+    let respond = |message, changed| {
+        Ok(AddMirrorResponse { message, changed, has_refs: None, exposes_private })
+    };
+    let change = Change::new(&admin.db, &operator.name, request.reason.as_deref(), request.dry_run);
+    let preview = async { respond(format!("{pattern} would mirror {url}*"), false) };
+    let write = async {
+        if exposes_private && !request.overwrite {
+            return Err(exposure(&pattern));
+        }
+        let db = change.audited(AuditAction::MirrorAdd, &pattern, audit_detail(&prefix.settings));
+        prefixes::set(&db, &prefix).await?;
+        respond(format!("{pattern} now mirrors {url}*; each appears on its first read"), true)
+    };
+    change.preview_or_apply(preview, write).await
+}
+
+/// Also changes the existing mirrors of the prefix, except for credentials of their own.
+pub(super) async fn set(
+    admin: &Admin,
+    operator: &Operator,
+    old: MirroredPrefix,
+    request: &SetMirrorRequest,
+) -> Result<ChangeResponse, AdminError> {
+    let pattern = old.pattern();
+    if request.accept {
+        return Err(AdminError::bad_request("accept the changes of each mirror by its name"));
+    }
+    let was_public = old.settings.credentials.is_none();
+    let prefix =
+        MirroredPrefix { settings: changed_settings(admin, old.settings, request)?, ..old };
+    if was_public
+        && prefix.settings.credentials.is_some()
+        && reads::may_be_anonymous(&admin.db).await?
+    {
+        return Err(exposure(&pattern).hint("remove the prefix, and add it again to confirm that"));
+    }
+    gate::check_configurable(admin).await?;
+
+    let change = Change::new(&admin.db, &operator.name, request.reason.as_deref(), request.dry_run);
+    let write = async {
+        let detail = change_detail(&prefix.settings, request);
+        prefixes::set(&change.audited(AuditAction::MirrorSet, &pattern, detail), &prefix).await?;
+        let inherited = SetMirrorRequest { credentials: None, ..request.clone() };
+        let mut after = String::new();
+        while let page = prefixes::repositories(&admin.db, &prefix.prefix, &after).await?
+            && let Some((_, last, _)) = page.last()
+        {
+            after.clone_from(last);
+            for (id, ..) in page {
+                let Some(mirror) = mirrors::by_id(&admin.db, id).await? else { continue };
+                let stored = mirror.settings(mirrors::credentials(&admin.db, &mirror).await?);
+                let settings = changed_settings(admin, stored.clone(), &inherited)?;
+                if settings != stored {
+                    let permit = gate::permit(admin, operator, Write::Configure, id).await?;
+                    mirrors::set(&admin.db, permit, &settings).await?;
+                }
+            }
+        }
+        admin.trigger.raise(GoalEvent::Requested);
+        Ok(changed(format!("changed the mirrors {pattern}")))
+    };
+    change.apply(format!("the mirrors {pattern} would be changed"), write).await
+}
+
+pub(super) async fn remove(
+    admin: &Admin,
+    operator: &Operator,
+    prefix: &MirroredPrefix,
+    request: &RemoveMirrorRequest,
+) -> Result<ChangeResponse, AdminError> {
+    gate::check_configurable(admin).await?;
+    let pattern = prefix.pattern();
+    let rest = "existing mirrors stay, and are pulled without its credentials";
+    let change = Change::new(&admin.db, &operator.name, request.reason.as_deref(), request.dry_run);
+    let write = async {
+        let db =
+            change.audited(AuditAction::MirrorRemove, &pattern, audit_detail(&prefix.settings));
+        prefixes::remove(&db, &prefix.prefix).await?;
+        Ok(changed(format!("{pattern} is no longer mirrored; {rest}")))
+    };
+    change.apply(format!("{pattern} would no longer be mirrored; {rest}"), write).await
+}
+
+fn exposure(pattern: &str) -> AdminError {
+    AdminError::unsafe_now(format!(
+        "a router allows anonymous reads, so anyone could read what the credentials of {pattern} \
+         reach"
+    ))
+}
+
+/// Refuses a prefix that overlaps another, or has a repository that is not its own mirror.
+async fn check_unused(admin: &Admin, new: &MirroredPrefix) -> Result<(), AdminError> {
+    let all = prefixes::all(&admin.db).await?;
+    let overlaps = |other: &&MirroredPrefix| {
+        other.prefix.starts_with(&new.prefix) || new.prefix.starts_with(&other.prefix)
+    };
+    if let Some(other) = all.iter().find(overlaps) {
+        return Err(AdminError::refused(format!("{} is already mirrored", other.pattern()))
+            .hint("use `trued mirror set`, or first `trued mirror remove`"));
+    }
+    if all.len() >= MAX_PREFIXES {
+        return Err(AdminError::refused(format!("{MAX_PREFIXES} prefixes are already mirrored")));
+    }
+    let mut after = String::new();
+    loop {
+        let mut page = prefixes::repositories(&admin.db, &new.prefix, &after).await?;
+        let other = page.iter().find(|(_, name, url)| url.is_none() || *url != new.url_of(name));
+        if let Some((_, name, _)) = other {
+            return Err(AdminError::refused(format!(
+                "{} has other repositories, such as {name}",
+                new.pattern()
+            ))
+            .hint("choose another prefix, or rename them"));
+        }
+        let Some((_, last, _)) = page.pop() else { return Ok(()) };
+        after = last;
+    }
+}
