@@ -31,6 +31,7 @@ provide_for_tests() {
     from_npm @octokit/rest@22.0.1 @octokit/core@7.0.8 @octokit/request@10.0.19 @octokit/endpoint@11.0.6 \
         @octokit/openapi@24.0.0 isomorphic-git@1.45.16 @isomorphic-git/lightning-fs@4.10.3 buffer@6.0.3 \
         @modelcontextprotocol/server-github@2025.4.8
+    from_conda gitea gitea
     [ "$tier" = full ] || return 0
 
     from_pypi schemathesis==4.32.5 hypothesis==6.177.3 "$validator" "${common[@]}"

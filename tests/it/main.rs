@@ -37,6 +37,7 @@ mod drills;
 mod dulwich;
 mod encryption;
 mod fairness;
+mod forge;
 mod forks;
 mod framing;
 mod git_faults;

@@ -1,0 +1,82 @@
+//! trued in front of a forge. Each step is a function of `forge/steps.py` with a fleet of its own.
+
+use std::process::Command;
+use trued_testkit::git::{isolate, output_text};
+use trued_testkit::port::free_port;
+use trued_testkit::process::program;
+use trued_testkit::ssh::require_openssh;
+use trued_testkit::{is_full_run, skip};
+
+const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/forge");
+
+fn run(module: &str, function: &str) {
+    let directory = tempfile::tempdir().unwrap();
+    let ports = [0; 4].map(|_| free_port().to_string()).join(" ");
+    let call = format!(
+        "import sys; sys.path.insert(0, sys.argv[1]); import {module}; {module}.{function}()"
+    );
+    let output = isolate(&mut Command::new("python3"))
+        .args(["-B", "-c", &call, SCRIPTS])
+        .current_dir(directory.path())
+        .env("PROGRAM", program())
+        .env("PORTS", ports)
+        .env("FETCHES", if is_full_run() { "50" } else { "2" })
+        .env("no_proxy", "*")
+        .env_remove("TRUED_TOKEN")
+        .output()
+        .expect("run python");
+    let log = std::fs::read_to_string(directory.path().join("up.log")).unwrap_or_default();
+    assert!(output.status.success(), "{log}\n{}", output_text(&output));
+    print!("{}", output_text(&output));
+}
+
+#[test]
+fn read_of_a_mirror_waits_for_the_pull_that_it_needs() {
+    run("steps", "reads_wait_for_pulls");
+}
+
+#[test]
+fn nobody_reads_through_a_mirror_what_its_forge_denies() {
+    run("steps", "forge_decides_who_reads");
+}
+
+#[test]
+#[ignore = "runs with --full"]
+fn fetch_right_after_a_push_to_the_forge_sees_it() {
+    if require_openssh() && crate::lfs::require_git_lfs() {
+        run("steps", "every_protocol_is_fresh");
+    }
+}
+
+#[test]
+#[ignore = "runs with --full"]
+fn clients_share_pulls_and_cannot_flood_the_forge() {
+    run("steps", "load_on_the_forge_is_bounded");
+}
+
+#[test]
+#[ignore = "runs with --full"]
+fn mirrored_prefix_is_reserved_and_survives_the_loss_of_the_database() {
+    run("steps", "prefix_is_reserved_and_recovered");
+}
+
+#[test]
+#[ignore = "runs with --full"]
+fn branch_rules_keep_what_the_upstream_rewrites() {
+    run("steps", "branch_rules_protect_a_mirror");
+}
+
+#[test]
+#[ignore = "runs with --full"]
+fn hung_forge_delays_reads_once_and_starves_no_other() {
+    run("steps", "hung_forge");
+}
+
+#[test]
+#[ignore = "runs with --full"]
+fn guide_puts_trued_in_front_of_gitea() {
+    if Command::new("gitea").arg("--version").output().is_err() {
+        return skip("gitea is not installed");
+    }
+    run("gitea", "guide");
+}
