@@ -1,4 +1,4 @@
-//! trued in front of a forge. Each step is a function of `forge/steps.py` with a fleet of its own.
+//! trued in front of a forge. Each step is a function in `forge/` with a fleet of its own.
 
 use std::process::Command;
 use trued_testkit::git::{isolate, output_text};
@@ -10,6 +10,10 @@ use trued_testkit::{is_full_run, skip};
 const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/forge");
 
 fn run(module: &str, function: &str) {
+    run_with_database(module, function, "");
+}
+
+fn run_with_database(module: &str, function: &str, database: &str) {
     let directory = tempfile::tempdir().unwrap();
     let ports = [0; 4].map(|_| free_port().to_string()).join(" ");
     let call = format!(
@@ -20,6 +24,7 @@ fn run(module: &str, function: &str) {
         .current_dir(directory.path())
         .env("PROGRAM", program())
         .env("PORTS", ports)
+        .env("DATABASE", database)
         .env("FETCHES", if is_full_run() { "50" } else { "2" })
         .env("no_proxy", "*")
         .env_remove("TRUED_TOKEN")
@@ -79,4 +84,12 @@ fn guide_puts_trued_in_front_of_gitea() {
         return skip("gitea is not installed");
     }
     run("gitea", "guide");
+}
+
+#[tokio::test]
+#[ignore = "runs with --full"]
+async fn read_of_a_mirror_does_not_wait_while_the_database_is_down() {
+    let Some(scratch) = trued_db::testing::postgres().await else { return };
+    run_with_database("outage", "reads_do_not_wait", scratch.url());
+    scratch.close().await;
 }

@@ -73,7 +73,8 @@ def advertise(name, token=None):
 class Fleet:
     """Runs `trued up`, whose goals are evaluated only when something triggers them."""
 
-    def __init__(self, **router):
+    def __init__(self, *options, **router):
+        self.options = options
         self.environment = {f"TRUED_ROUTER__{key.upper()}": value for key, value in router.items()}
         self.environment["TRUED_SSH__LISTEN"] = SSH
 
@@ -81,7 +82,7 @@ class Fleet:
         log = pathlib.Path("up.log")
         self.process = subprocess.Popen(
             [os.environ["PROGRAM"], "up", "--fileservers", "3", "--listen", API,
-             "--router-listen", ROUTER, "--schedule", "0 0 0 1 1 *"],
+             "--router-listen", ROUTER, "--schedule", "0 0 0 1 1 *", *self.options],
             env={**os.environ, **self.environment}, stdout=log.open("w"), stderr=subprocess.STDOUT,
         )
         is_ready = lambda: "\nready\n" in log.read_text()
