@@ -50,3 +50,21 @@ async fn empty_upstream_with_a_space_in_its_path_keeps_its_object_format() {
     upstream.clone_mirror(&root.join("clone"), &|_| {}).await.unwrap();
     assert_eq!(git(&root.join("clone"), &["rev-parse", "--show-object-format"]), "sha256");
 }
+
+#[tokio::test]
+async fn server_that_answers_denies_and_one_that_is_not_reached_does_not() {
+    let directory = tempfile::tempdir().unwrap();
+    for (script, is_denial) in [
+        ("echo 'ERROR: Repository not found.' >&2; exit 1", true),
+        ("echo 'git@h: Permission denied (publickey).' >&2; exit 255", true),
+        // Nothing listens there.
+        ("exec ssh -F none -p 1 127.0.0.1", false),
+    ] {
+        if !is_denial && !trued_testkit::ssh::require_openssh() {
+            continue;
+        }
+        let upstream = connect_with(directory.path(), "git@h:site", script).await;
+        let error = upstream.list_refs().await.unwrap_err();
+        assert_eq!(error.is::<Denied>(), is_denial, "{error}");
+    }
+}
