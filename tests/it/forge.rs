@@ -46,6 +46,11 @@ fn nobody_reads_through_a_mirror_what_its_forge_denies() {
 }
 
 #[test]
+fn reader_of_a_recreated_upstream_gets_no_old_refs_while_nothing_pulls() {
+    run("steps", "old_refs_need_an_earlier_read");
+}
+
+#[test]
 #[ignore = "runs with --full"]
 fn fetch_right_after_a_push_to_the_forge_sees_it() {
     if require_openssh() && crate::lfs::require_git_lfs() {

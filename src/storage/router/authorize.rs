@@ -129,11 +129,13 @@ pub struct Allowance {
     pub refs: Option<Vec<String>>,
     /// `None` for other credentials than a signed token.
     pub signed: Option<Box<SignedReference>>,
+    /// Whether it rests on access to whichever repository has the upstream's name now.
+    pub is_by_upstream: bool,
 }
 
 impl From<&str> for Allowance {
     fn from(user: &str) -> Self {
-        Self { user: user.to_owned(), refs: None, signed: None }
+        Self { user: user.to_owned(), refs: None, signed: None, is_by_upstream: false }
     }
 }
 

@@ -63,5 +63,7 @@ def reads_do_not_wait():
             assert status == 200 and old in text, (status, text)
             assert "the database is down" in headers["trued-warning"], headers
         same(advertise("acme/app", "eve")[0], 404)
+        forge.readers["acme/app"].add("eve")
+        same(advertise("acme/app", "eve")[0], 503, "no pull shows that it is the same repository")
         relay.is_up = True
         wait_until("the mirror has caught up", lambda: pushed in advertise("acme/app", "ann")[2])

@@ -40,10 +40,10 @@ class Forge(http.server.ThreadingHTTPServer):
     def handle_error(self, *_):
         """Clients leave a forge that hangs."""
 
-    def create(self, name, readers=(None, STORED), is_empty=False):
+    def create(self, name, readers=(None, STORED), is_empty=False, options=()):
         """Replaces any repository of that name."""
         shutil.rmtree(self.root / f"{name}.git", ignore_errors=True)
-        git("init", "-q", "-b", "main", self.root / f"{name}.git")
+        git("init", "-q", "-b", "main", *options, self.root / f"{name}.git")
         self.readers[name] = set(readers)
         return None if is_empty else self.commit(name)
 

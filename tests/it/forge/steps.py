@@ -73,7 +73,9 @@ def reads_wait_for_pulls():
 
 def forge_decides_who_reads():
     forge = Forge()
-    for name in ["app", "revoked", "emptied", "replaced", "taken", "rewritten"]:
+    recreated = ["emptied", "replaced", "taken", "headless", "rehashed"]
+    names = ["app", "revoked", "rewritten", *recreated]
+    for name in names:
         forge.create(f"acme/{name}", [STORED, "ann", "bob"])
     forge.create("acme/open")
     forge.create("other/secret", [STORED, "ann"])
@@ -84,10 +86,9 @@ def forge_decides_who_reads():
         status = lambda name, token: advertise(f"acme/{name}", token)[0]
         same([status("app", token) for token in [None, "eve"]], [401, 404])
         same((status("absent", "ann"), count("repositories")), (404, 1))
-        names = ["app", "revoked", "emptied", "replaced", "taken", "rewritten"]
-        same(in_parallel(lambda name: status(name, "ann"), names), [200] * 6)
+        same(in_parallel(lambda name: status(name, "ann"), names), [200] * 8)
         same([status("open", None), advertise("ACME/App", "bob")[0]], [200, 200])
-        same(count("mirrors"), 7)
+        same(count("mirrors"), 9)
         users = shown("sql", "SELECT DISTINCT actor FROM audit_log WHERE actor LIKE 'forge-%'")
         same(len(users["rows"]), 1)
 
@@ -109,8 +110,11 @@ def forge_decides_who_reads():
         forge.create("acme/emptied", [STORED, "eve"], is_empty=True)
         unrelated = forge.create("acme/replaced", [STORED, "eve"])
         forge.create("acme/taken", ["eve"])
-        for name in ["emptied", "replaced", "taken"]:
-            same(status(name, "eve"), 404, name)
+        forge.create("acme/headless", [STORED, "eve"])
+        forge.git("acme/headless", "symbolic-ref", "HEAD", "refs/heads/unborn")
+        forge.create("acme/rehashed", [STORED, "eve"], options=["--object-format=sha256"])
+        same({name: status(name, "eve") for name in recreated}, dict.fromkeys(recreated, 404))
+        for name in recreated:
             assert f"mirror acme/{name}: " in notes(), notes()
         same(request("api/v3/repos/acme/replaced/commits", "eve")[0], 404)
 
@@ -142,6 +146,35 @@ def forge_decides_who_reads():
         forge.mode = "up"
         pushed = forge.commit("acme/app")
         wait_until("the mirror has caught up", lambda: tip("acme/app", "ann") == pushed)
+
+
+def old_refs_need_an_earlier_read():
+    forge = Forge()
+    limits = {"unlimited": [], "fresh": FRESH}
+    old = {name: forge.create(name, [STORED, "ann"]) for name in limits}
+    forge.create("acme/new", [STORED, "ann"])
+    with Fleet(authorizer=forge.authorizer, authorizer_cache="0s"):
+        mirror_acme(forge)
+        for name, limit in limits.items():
+            trued("mirror", "add", name, f"{forge.url}/{name}.git", "--source-token-file", "token", *limit)
+            same(tip(name, "ann"), old[name])
+        for goal in ["mirrors-fresh", "lookups-finish"]:
+            trued("exception", "pause", goal, "--for", "1h", "--reason", "a test")
+
+        download = {"operation": "download", "objects": []}
+        # No pull can notice that the names now belong to other repositories.
+        for name in limits:
+            forge.create(name, [STORED, "ann", "eve"])
+            for status, _, text in [advertise(name, "eve"),
+                                    request(f"api/v3/repos/@/{name}/commits/{old[name]}", "eve"),
+                                    request(f"{name}.git/info/lfs/objects/batch", "eve", download)]:
+                assert status == 503 and "pulls are paused" in text, (name, status, text)
+            same(tip(name, "ann"), old[name])
+        status, _, text = advertise("acme/new", "ann")
+        assert status == 503 and "lookups are paused" in text, (status, text)
+
+        trued("exception", "end", "mirrors-fresh")
+        same([advertise(name, "eve")[0] for name in limits], [404, 404])
 
 
 def every_protocol_is_fresh():

@@ -40,6 +40,16 @@ pub enum ReadStep {
 }
 
 impl PullState {
+    /// Returns the state for a client that the upstream has allowed for the first time.
+    ///
+    /// That client may be a reader of another repository that has taken the upstream's name, which
+    /// only a pull can notice. So it gets no data that is older than the limit on staleness.
+    #[must_use]
+    pub fn for_first_read(self) -> Self {
+        let max_staleness_ms = Some(self.max_staleness_ms.unwrap_or_default());
+        Self { max_staleness_ms, is_blank: true, ..self }
+    }
+
     /// Returns the earliest start of a pull that is good enough for a read that arrives now.
     /// `slack` is added to the limit on staleness.
     pub fn needed(&self, slack: Duration) -> Timestamp {

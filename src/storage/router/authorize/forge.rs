@@ -13,7 +13,7 @@
 //! denies.
 
 use super::upstreams::Upstreams;
-use super::{Access, AuthDecision, AuthTarget, ClientCredentials, ssh_identity};
+use super::{Access, Allowance, AuthDecision, AuthTarget, ClientCredentials, ssh_identity};
 use anyhow::Context as _;
 use hashlink::LruCache;
 use parking_lot::Mutex;
@@ -204,7 +204,8 @@ impl ForgeAuthorizer {
         let is_advertisement = media.is_some_and(|media| media.starts_with(ADVERTISEMENT_TYPE));
         Some(match status {
             StatusCode::OK if is_advertisement => {
-                AuthDecision::Allowed(self.user_of(credentials).as_str().into())
+                let allowance = self.user_of(credentials).as_str().into();
+                AuthDecision::Allowed(Allowance { is_by_upstream: true, ..allowance })
             }
             StatusCode::TOO_MANY_REQUESTS => AuthDecision::Unavailable,
             StatusCode::UNAUTHORIZED => AuthDecision::Unauthenticated,

@@ -43,7 +43,8 @@ impl Authorizer {
             expires_at: identity.expires_at,
             basis: identity.basis(name),
         }));
-        self.compare_access(access, granted, Allowance { user: identity.user, refs, signed })
+        let allowance = Allowance { user: identity.user, refs, signed, is_by_upstream: false };
+        self.compare_access(access, granted, allowance)
     }
 
     /// Allows what the token was allowed, while it is unexpired and its key and grant remain.

@@ -15,6 +15,8 @@ use trued_model::mirror::PullState;
 pub(super) const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Mirrors or names that clients wait for at once. Beyond it, they merely share less.
 const MAX_SHARED: usize = 10_000;
+/// Takes about 15 MB. A reader who is forgotten needs one more pull.
+const MAX_READERS: usize = 100_000;
 
 /// What the clients of one router share while they wait.
 #[derive(Debug)]
@@ -22,6 +24,8 @@ pub(crate) struct MirrorWaits {
     pub(super) pulls: Turns<RepositoryId, Watch>,
     /// When the database was last asked for the answer.
     pub(super) names: Turns<String, Option<Instant>>,
+    /// The users of an upstream whom a pull has shown to be readers of the mirror's data.
+    pub(super) readers: Mutex<LruCache<(RepositoryId, String), ()>>,
 }
 
 type Turns<Key, Value> = Mutex<LruCache<Key, Arc<tokio::sync::Mutex<Value>>>>;
@@ -36,7 +40,11 @@ pub(super) struct Watch {
 
 impl Default for MirrorWaits {
     fn default() -> Self {
-        Self { pulls: LruCache::new(MAX_SHARED).into(), names: LruCache::new(MAX_SHARED).into() }
+        Self {
+            pulls: LruCache::new(MAX_SHARED).into(),
+            names: LruCache::new(MAX_SHARED).into(),
+            readers: LruCache::new(MAX_READERS).into(),
+        }
     }
 }
 

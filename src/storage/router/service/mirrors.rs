@@ -38,6 +38,8 @@ pub(super) enum Need {
     FollowUp,
     /// As new as the request, if the mirror has a limit, because it lacks what the client wants.
     Latest,
+    /// Only the upstream has allowed the client, which has not read this mirror before.
+    FirstRead,
 }
 
 /// The route to read from, after any wait.
@@ -58,9 +60,27 @@ impl Backend {
         if !route.is_mirror {
             return Ok(Awaited { route, warning: None });
         }
+        let readers = &self.mirror_waits.readers;
+        let allowance = context.claim.granted.get().filter(|allowance| allowance.is_by_upstream);
+        let reader = allowance.map(|allowance| (route.id, allowance.user.clone()));
+        let new_reader = reader.filter(|reader| readers.lock().get(reader).is_none());
+        let need = if new_reader.is_some() { Need::FirstRead } else { need };
         let (step, is_current) = self.follow_pulls(&route, need, context.arrived).await;
+        if is_current {
+            // A pull since the authorization may have found that the upstream is another repository.
+            let access = context.claim.verify(route.id, &route.name).await;
+            access.map_err(|refusal| match refusal.kind {
+                RefusalKind::Forbidden => GitError::NotFound,
+                _ => refusal.into(),
+            })?;
+        }
         let warning = match step {
             // An upstream's fault must not count as one of this router.
+            ReadStep::Fail(reason) if need == Need::FirstRead => {
+                return Err(GitError::Overloaded(format!(
+                    "the first read of this mirror with these credentials needs a pull: {reason}"
+                )));
+            }
             ReadStep::Fail(reason) if !self.has_refs(context, &route).await => {
                 return Err(GitError::Overloaded(format!("this mirror has no data yet: {reason}")));
             }
@@ -72,13 +92,9 @@ impl Backend {
         if !is_current {
             return Ok(Awaited { route, warning });
         }
-        // A pull since the authorization may have moved the refs, or found that the upstream is
-        // another repository now.
-        let access = context.claim.verify(route.id, &route.name).await;
-        access.map_err(|refusal| match refusal.kind {
-            RefusalKind::Forbidden => GitError::NotFound,
-            _ => refusal.into(),
-        })?;
+        if let Some(reader) = new_reader {
+            readers.lock().insert(reader, ());
+        }
         let current = self.route_cache.resolve(&context.target).await.ok().flatten();
         let route = current.filter(|current| current.id == route.id).unwrap_or(route);
         Ok(Awaited { route, warning })
@@ -105,7 +121,7 @@ impl Backend {
     /// Also returns whether the database has answered.
     async fn follow_pulls(&self, route: &Route, need: Need, arrived: Instant) -> (ReadStep, bool) {
         if route.is_fallback {
-            return (without_database(route), false);
+            return (without_database(route, need), false);
         }
         let watch = shared(&self.mirror_waits.pulls, &route.id);
         let mut since = Instant::now();
@@ -114,6 +130,7 @@ impl Backend {
             let look = async {
                 let mut watch = watch.lock().await;
                 let state = self.pull_state(&mut watch, route.id, since).await?;
+                let state = if need == Need::FirstRead { state.for_first_read() } else { state };
                 let needed = *needed.get_or_insert_with(|| oldest_start(&state, need, arrived));
                 let step = state.next_step(needed, arrived.elapsed());
                 // A reader who does not wait still shows that a pull is wanted.
@@ -131,7 +148,7 @@ impl Backend {
             match timeout(QUERY_TIMEOUT, look).await.ok().flatten() {
                 Some(ReadStep::Wait) => {}
                 Some(step) => return (step, true),
-                None => return (without_database(route), false),
+                None => return (without_database(route, need), false),
             }
             since = Instant::now();
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -208,14 +225,14 @@ impl Backend {
 fn oldest_start(state: &PullState, need: Need, arrived: Instant) -> Timestamp {
     match need {
         Need::Latest if state.max_staleness_ms.is_some() => state.now - arrived.elapsed(),
-        Need::Fresh | Need::Latest => state.needed(Duration::ZERO),
+        Need::Fresh | Need::Latest | Need::FirstRead => state.needed(Duration::ZERO),
         Need::FollowUp => state.needed(FOLLOW_UP_SLACK),
     }
 }
 
 /// Nothing is pulled while the database is down. A repository is created at version 1.
-fn without_database(route: &Route) -> ReadStep {
-    let is_blank = route.refs.is_none_or(|refs| refs.version <= 1);
+fn without_database(route: &Route, need: Need) -> ReadStep {
+    let is_blank = need == Need::FirstRead || route.refs.is_none_or(|refs| refs.version <= 1);
     let obstacle = Some("the database is down".to_owned());
     PullState { obstacle, is_blank, ..PullState::default() }
         .next_step(Timestamp::EPOCH, Duration::ZERO)
