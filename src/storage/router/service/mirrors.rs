@@ -67,7 +67,7 @@ impl Backend {
         let need = if new_reader.is_some() { Need::FirstRead } else { need };
         let (step, is_current) = self.follow_pulls(&route, need, context.arrived).await;
         if is_current {
-            // A pull since the authorization may have found that the upstream is another repository.
+            // A pull may have found meanwhile that the upstream is another repository.
             let access = context.claim.verify(route.id, &route.name).await;
             access.map_err(|refusal| match refusal.kind {
                 RefusalKind::Forbidden => GitError::NotFound,
