@@ -4,9 +4,12 @@
 //! commits from the same clients. Clients and servers share the machine's CPUs.
 
 mod delay;
+mod prepared;
 mod stock;
+mod sustained;
 pub(crate) mod writers;
 
+use crate::cpu::CpuClock;
 use crate::herd::fleet::{LocalFleet, NAME, stdout_of};
 use crate::herd::percentile;
 use crate::ms;
@@ -18,6 +21,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 use stock::StockServer;
 use tempfile::TempDir;
+use trued_db::Database;
 use trued_model::ByteSize;
 use trued_model::settings::value;
 use writers::{Remote, Writers, add_data, create_repository, git};
@@ -54,8 +58,10 @@ pub enum Scenario {
     HiddenRefs,
     /// Rates of 16 writers and of one, with a 20 ms round trip to the agents.
     RoundTrip,
-    /// Rates in the first and last tenth of a long run of 16 writers.
+    /// Rate and server CPU time of 64 writers that send prepared requests to one repository.
     Sustained,
+    /// The same with one repository for each writer.
+    SustainedSpread,
     /// Imports and creations of small repositories per second.
     Repositories,
 }
@@ -77,10 +83,9 @@ pub struct Sizes {
     #[arg(long, default_value_t = 1_000_000)]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=10_000_000), value_name = "N")]
     pub hidden_refs: u32,
-    /// Pushes in the `sustained` scenario.
-    #[arg(long, default_value_t = 5_000)]
-    #[arg(value_parser = clap::value_parser!(u32).range(160..=1_000_000), value_name = "N")]
-    pub sustained_pushes: u32,
+    /// How long each server takes pushes in the `sustained` scenarios.
+    #[arg(long = "for", default_value = "30s", value_parser = value::duration, value_name = "DURATION")]
+    pub duration: Duration,
     /// Repositories that the `repositories` scenario imports, and that it creates.
     #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     #[arg(value_name = "N")]
@@ -118,13 +123,14 @@ pub fn data_is_in_memory() -> bool {
     rustix::fs::statfs(std::env::temp_dir()).is_ok_and(|found| found.f_type == TMPFS)
 }
 
-/// Runs a scenario with the `trued` binary at `program`.
+/// Runs a scenario with the `trued` binary at `program`, on the empty database `db`.
 pub async fn measure(
     scenario: Scenario,
     program: &Path,
+    db: &Database,
     sizes: Sizes,
 ) -> anyhow::Result<Vec<Figure>> {
-    let servers = Servers::start(program).await?;
+    let servers = Servers::start(program, db).await?;
     match scenario {
         Scenario::Latency => latency(&servers, sizes.samples).await,
         Scenario::Writers => one_repository(&servers, sizes.pushes).await,
@@ -133,7 +139,11 @@ pub async fn measure(
         Scenario::Clone => clones(&servers, sizes).await,
         Scenario::HiddenRefs => hidden_refs(&servers, sizes).await,
         Scenario::RoundTrip => round_trip(&servers, sizes).await,
-        Scenario::Sustained => sustained(&servers, sizes.sustained_pushes).await,
+        Scenario::Sustained => sustained::measure(&servers, "sustained", 1, sizes.duration).await,
+        Scenario::SustainedSpread => {
+            sustained::measure(&servers, "sustained-spread", sustained::WRITERS, sizes.duration)
+                .await
+        }
         Scenario::Repositories => repositories(&servers.fleet, sizes.repositories),
     }
 }
@@ -141,19 +151,21 @@ pub async fn measure(
 /// A fleet and a stock server. Arrays of two values are in that order throughout this module.
 struct Servers {
     fleet: LocalFleet,
+    database: CpuClock,
     stock: StockServer,
     /// Clone URLs of a repository with one commit and [`FEW_REFS`] hidden refs.
     urls: [String; 2],
 }
 
 impl Servers {
-    async fn start(program: &Path) -> anyhow::Result<Self> {
+    async fn start(program: &Path, db: &Database) -> anyhow::Result<Self> {
         let stock = StockServer::start().await?;
         let (source, stock_url) = stock.create(NAME, FEW_REFS)?;
-        let settings = [("TRUED_ROUTER__HIDE_REFS", stock::HIDDEN_REFS)];
+        let settings =
+            [("TRUED_ROUTER__HIDE_REFS", stock::HIDDEN_REFS), ("TRUED_DATABASE__URL", db.url())];
         let fleet = LocalFleet::start_with(program, &source, FILESERVERS, &settings).await?;
         let urls = [fleet.repository_field(NAME, "/clone_url")?, stock_url];
-        Ok(Self { fleet, stock, urls })
+        Ok(Self { fleet, database: CpuClock::for_database(db).await?, stock, urls })
     }
 
     fn remotes<'a>(&self, writers: &'a Writers) -> [Remote<'a>; 2] {
@@ -166,6 +178,14 @@ impl Servers {
         self.fleet.repository_field(name, "/clone_url")
     }
 
+    /// Includes a PostgreSQL server on this machine.
+    fn cpu_time(&self, side: usize) -> Duration {
+        match side {
+            0 => self.fleet.cpu_time() + self.database.cpu_times().server.unwrap_or_default(),
+            _ => self.stock.cpu_time(),
+        }
+    }
+
     /// Runs `work`, and adds the CPU time that it causes on one server to `cpu[side]`.
     async fn metered<T>(
         &self,
@@ -173,11 +193,10 @@ impl Servers {
         cpu: &mut [Duration; 2],
         work: impl Future<Output = anyhow::Result<T>>,
     ) -> anyhow::Result<T> {
-        let cpu_time = || if side == 0 { self.fleet.cpu_time() } else { self.stock.cpu_time() };
-        let before = cpu_time();
+        let before = self.cpu_time(side);
         let result = work.await?;
         tokio::time::sleep(SETTLE_TIME).await;
-        cpu[side] += cpu_time().saturating_sub(before);
+        cpu[side] += self.cpu_time(side).saturating_sub(before);
         Ok(result)
     }
 }
@@ -386,26 +405,6 @@ async fn round_trip(servers: &Servers, sizes: Sizes) -> anyhow::Result<Vec<Figur
         Figure::without_stock("round-trip: one writer, pushes/s", rates[0]),
         Figure::without_stock("round-trip: 16 writers, pushes/s", rates[1]),
         Figure::without_stock("round-trip: 16 writers / one", rates[1] / rates[0]),
-    ])
-}
-
-async fn sustained(servers: &Servers, pushes: u32) -> anyhow::Result<Vec<Figure>> {
-    let window = pushes / 10;
-    let writers = Writers::create("writer", WRITERS, pushes)?;
-    let mut first = [0.0; 2];
-    let mut last = [0.0; 2];
-    for (side, mut remote) in servers.remotes(&writers).into_iter().enumerate() {
-        first[side] = per_second(window, remote.time_pushes(window).await?);
-        remote.time_pushes(pushes - 2 * window).await?;
-        last[side] = per_second(window, remote.time_pushes(window).await?);
-        remote.verify().await?;
-        // Repacking must not slow down the other side.
-        servers.fleet.wait_until_idle().await?;
-    }
-    Ok(vec![
-        Figure::new(&format!("sustained: first {window} of {pushes}, pushes/s"), first),
-        Figure::new(&format!("sustained: last {window} of {pushes}, pushes/s"), last),
-        Figure::new("sustained: last / first", [0, 1].map(|side| last[side] / first[side])),
     ])
 }
 

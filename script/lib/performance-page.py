@@ -204,6 +204,8 @@ against_stock = [
     git_operation("Small push", "latency"),
     git_operation("16 writers, one repository", "writers", "/s"),
     git_operation("16 writers, 16 repositories", "spread", "/s"),
+    git_operation("Capacity, one repository", "sustained", "/s"),
+    git_operation("Capacity, 64 repositories", "sustained-spread", "/s"),
     git_operation("Small fetch", "fetch"),
     git_operation("Uncached clone, 10 MB", "clone"),
     Comparison("Uncached clone over SSH", routing.pair("clone: *")),

@@ -133,7 +133,7 @@ pub struct PushBenchArgs {
         long,
         visible_alias = "only",
         value_delimiter = ',',
-        default_value = "latency,writers,spread,fetch,clone",
+        default_value = "latency,writers,spread,sustained,sustained-spread,fetch,clone",
         value_name = "NAME,…"
     )]
     pub scenarios: Vec<crate::pushes::Scenario>,
@@ -142,6 +142,12 @@ pub struct PushBenchArgs {
     /// The `trued` binary to measure. Default: the one next to `trued-bench`.
     #[arg(long, value_name = "FILE")]
     pub trued: Option<PathBuf>,
+    /// Another `trued` binary, which runs each scenario first.
+    #[arg(long, value_name = "FILE")]
+    pub before: Option<PathBuf>,
+    /// A PostgreSQL server on which to create scratch databases. Default: SQLite.
+    #[arg(long, value_name = "URL")]
+    pub database_url: Option<String>,
 }
 
 #[derive(Debug, Args)]

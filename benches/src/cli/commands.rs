@@ -86,11 +86,20 @@ async fn measure_routing(global: &GlobalArgs, args: RoutingBenchArgs) -> anyhow:
 
 async fn measure_pushes(global: &GlobalArgs, args: PushBenchArgs) -> anyhow::Result<()> {
     let program = trued_binary(args.trued)?;
+    let server = args.database_url.filter(|url| !url.starts_with("sqlite:"));
     let mut figures = Vec::new();
     warn_if_data_is_in_memory();
     for scenario in args.scenarios {
         eprintln!("running scenario {scenario:?}");
-        figures.extend(Box::pin(pushes::measure(scenario, &program, args.sizes)).await?);
+        let before = args.before.iter().map(|program| (program, "before, "));
+        for (program, label) in before.chain([(&program, "")]) {
+            let scratch = ScratchDatabase::create_unmigrated(server.as_deref()).await?;
+            let run = pushes::measure(scenario, program, scratch.database(), args.sizes);
+            for mut figure in Box::pin(run).await? {
+                figure.name.insert_str(0, label);
+                figures.push(figure);
+            }
+        }
     }
     output::print_value(global.output, &json!({ "measurements": figures }), || {
         figure_table(&figures)

@@ -16,7 +16,7 @@ use trued_model::ByteSize;
 const PUSH_TIMEOUT: Duration = Duration::from_mins(10);
 /// Time of the first commit, in seconds since the epoch. A fixed time gives that commit the same ID
 /// in every repository.
-const FIRST_COMMIT_TIME: u32 = 1_700_000_000;
+pub(super) const FIRST_COMMIT_TIME: u32 = 1_700_000_000;
 /// Size in bytes of the files that [`add_data`] writes.
 const FILE_SIZE: usize = 64 * 1024;
 
@@ -38,7 +38,8 @@ pub(crate) fn git(directory: &Path) -> Command {
 }
 
 /// Like [`stdout_of`], but does not block the thread, which other clients share.
-async fn run(command: Command) -> anyhow::Result<String> {
+pub(super) async fn run(mut command: Command, arguments: &[&str]) -> anyhow::Result<String> {
+    command.args(arguments);
     let mut command = tokio::process::Command::from(command);
     let output = tokio::time::timeout(PUSH_TIMEOUT, command.kill_on_drop(true).output()).await;
     let output = output.with_context(|| format!("{:?} timed out", command.as_std()))??;
@@ -183,9 +184,8 @@ impl Remote<'_> {
                 && goes_on()
             {
                 let started = Instant::now();
-                let mut push = git(&writer.repository);
-                push.args(["push", "-q", url, &format!("{id}:{}", writer.branch)]);
-                run(push).await?;
+                let refspec = format!("{id}:{}", writer.branch);
+                run(git(&writer.repository), &["push", "-q", url, &refspec]).await?;
                 *pushed += 1;
                 times.push(started.elapsed());
                 if let Some(rest) = interval.checked_sub(started.elapsed()) {
@@ -202,14 +202,14 @@ impl Remote<'_> {
     /// Fetches the first writer's repository into the bare repository `copy`, or clones it if
     /// `copy` does not exist. Returns the duration. Fails unless the last push has arrived.
     pub(crate) async fn time_read(&self, copy: &Path) -> anyhow::Result<Duration> {
-        let mut read = git(&std::env::temp_dir());
-        if copy.exists() {
-            read.current_dir(copy).args(["fetch", "-q", "origin", "+refs/heads/*:refs/heads/*"]);
-        } else {
-            read.args(["clone", "-q", "--bare", "--template=", &self.urls[0]]).arg(copy);
-        }
         let started = Instant::now();
-        run(read).await?;
+        if copy.exists() {
+            run(git(copy), &["fetch", "-q", "origin", "+refs/heads/*:refs/heads/*"]).await?;
+        } else {
+            let clone =
+                ["clone", "-q", "--bare", "--template=", &self.urls[0], &copy.to_string_lossy()];
+            run(git(&std::env::temp_dir()), &clone).await?;
+        }
         let elapsed = started.elapsed();
         self.verify_writer(0, &copy.to_string_lossy()).await?;
         Ok(elapsed)
@@ -225,9 +225,7 @@ impl Remote<'_> {
 
     async fn verify_writer(&self, index: usize, url: &str) -> anyhow::Result<()> {
         let Writer { branch, commits, .. } = &self.writers[index];
-        let mut list = git(&std::env::temp_dir());
-        list.args(["ls-remote", url]);
-        let refs = run(list).await?;
+        let refs = run(git(&std::env::temp_dir()), &["ls-remote", url]).await?;
         ensure!(!refs.contains("refs/pull/"), "{url} advertises hidden refs");
         let expected = commits[..self.pushed[index]].last().map(String::as_str);
         let mut entries = refs.lines().filter_map(|line| line.split_once('\t'));
