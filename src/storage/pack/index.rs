@@ -63,6 +63,15 @@ impl<'a> Index<'a> {
         Ok(self)
     }
 
+    /// Returns all of its bytes, if they are in memory.
+    pub(crate) fn whole(&self) -> Option<&[u8]> {
+        self.file.is_none().then_some(&self.start)
+    }
+
+    pub(crate) const fn file_len(&self) -> usize {
+        self.length
+    }
+
     pub(crate) fn objects(&self) -> usize {
         self.ids_below(256)
     }

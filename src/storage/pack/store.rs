@@ -1,7 +1,7 @@
 //! Reads the packs and loose objects of a repository.
 
 use std::cell::OnceCell;
-use std::collections::HashSet;
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{ErrorKind, Read as _};
 use std::os::unix::fs::FileExt as _;
@@ -15,7 +15,7 @@ use crate::budget::Budget;
 use crate::decode::{Decoder, Object, Pack, PackData};
 use crate::index::{Index, SMALL_FILE_BYTES};
 use crate::object::{Tag, parse_id, split_once};
-use crate::{Declined, HashKind, NewPack, require};
+use crate::{Declined, HashKind, IndexCache, NewPack, require};
 
 /// Limits open files, and the memory for indexes and small packs.
 const MAX_PACKS: usize = 256;
@@ -38,7 +38,7 @@ pub struct ObjectStore {
 
 struct StoredPack {
     path: PathBuf,
-    index: Index<'static>,
+    index: Rc<Index<'static>>,
     file: OnceCell<PackFile>,
 }
 
@@ -49,37 +49,48 @@ enum PackFile {
 }
 
 impl ObjectStore {
-    pub fn open(objects_dir: &Path, hash: HashKind) -> Result<Self, Declined> {
+    pub fn open(
+        objects_dir: &Path,
+        hash: HashKind,
+        indexes: &mut IndexCache,
+    ) -> Result<Self, Declined> {
         let mut store = Self { directory: objects_dir.to_owned(), hash, packs: Vec::new() };
-        store.add_packs(objects_dir)?;
+        store.add_packs(objects_dir, indexes)?;
         Ok(store)
     }
 
     /// Adds the packs of another object directory, such as that of a staged push.
-    pub fn add_packs(&mut self, objects_dir: &Path) -> Result<(), Declined> {
+    pub fn add_packs(
+        &mut self,
+        objects_dir: &Path,
+        indexes: &mut IndexCache,
+    ) -> Result<(), Declined> {
         let pack_dir = objects_dir.join("pack");
-        let mut names = HashSet::new();
+        let mut names = BTreeSet::new();
         for entry in std::fs::read_dir(&pack_dir)? {
-            names.insert(PathBuf::from(entry?.file_name()));
+            names.extend(entry?.file_name().into_string());
         }
         let packs = &mut self.packs;
-        for name in names.iter().filter(|name| name.extension().is_some_and(|end| end == "idx")) {
+        for name in &names {
+            let pack_name = name.strip_suffix(".idx").map(|stem| format!("{stem}.pack"));
             // Like git, ignore an index that has no pack.
-            let Some(pack_name) = names.get(&name.with_extension("pack")) else { continue };
+            let Some(pack_name) = pack_name.filter(|name| names.contains(name)) else {
+                continue;
+            };
             if packs.len() == MAX_PACKS {
                 return Err(Declined::Limit("packs"));
             }
-            let index = Index::open(&pack_dir.join(name), self.hash)?;
+            let index = indexes.open(pack_dir.join(name), self.hash)?;
             packs.push(StoredPack { path: pack_dir.join(pack_name), index, file: OnceCell::new() });
         }
         // The small packs have the recent objects, and their indexes are in memory.
-        packs.sort_by(|a, b| (a.index.objects(), &a.path).cmp(&(b.index.objects(), &b.path)));
+        packs.sort_by_key(|pack| pack.index.objects());
         Ok(())
     }
 
     /// Adds a copy of a pack that is not on disk, such as the result of [`crate::accept`].
     pub fn add_new_pack(&mut self, new: &NewPack) -> Result<(), Declined> {
-        let index = Index::in_memory(new.index.clone().into(), self.hash)?;
+        let index = Rc::new(Index::in_memory(new.index.clone().into(), self.hash)?);
         let file = OnceCell::from(PackFile::Read(new.pack.clone()));
         self.packs.insert(0, StoredPack { path: PathBuf::new(), index, file });
         Ok(())
@@ -114,6 +125,11 @@ impl StoredPack {
     fn bytes(&self, hash: HashKind, budget: &mut Budget) -> Result<&[u8], Declined> {
         if let Some(file) = self.file.get() {
             return Ok(file.bytes());
+        }
+        // The index may come from the cache, and git must find the object through its file.
+        if let Some(kept) = self.index.whole() {
+            let current = Index::open(&self.path.with_extension("idx"), hash)?;
+            require(current.whole() == Some(kept), "an index that has changed")?;
         }
         let file = File::open(&self.path)?;
         let length = file.metadata()?.len();

@@ -4,7 +4,7 @@ use std::io::{Seek as _, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::{Declined, HashKind, NewPack, ObjectStore, Push, Update, accept};
+use crate::{Declined, HashKind, IndexCache, NewPack, ObjectStore, Push, Update, accept};
 
 mod merges;
 mod new_files;
@@ -74,7 +74,8 @@ impl Repository {
     }
 
     fn store(&self) -> ObjectStore {
-        ObjectStore::open(&self.path().join("objects"), self.hash).unwrap()
+        ObjectStore::open(&self.path().join("objects"), self.hash, &mut IndexCache::default())
+            .unwrap()
     }
 
     fn accept(&self, new: &str, tips: &[&str], pack: &[u8]) -> Result<Option<NewPack>, Declined> {

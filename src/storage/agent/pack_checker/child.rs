@@ -15,7 +15,7 @@ use trued_git::lfs::{MAX_POINTER_SIZE, Pointer, parse_pointer};
 use trued_model::ByteSize;
 use trued_model::humanize::truncate;
 use trued_model::wire::push::LfsPointer;
-use trued_pack::{Declined, FileFilter, NewPack, ObjectStore, TipChanges};
+use trued_pack::{Declined, FileFilter, IndexCache, NewPack, ObjectStore, TipChanges};
 
 use super::message::{self, Answer, PackSummary, Request, Response, Task};
 
@@ -64,12 +64,13 @@ pub(super) fn serve(mut socket: &UnixStream) -> io::Result<()> {
     // The second and third numbers are the resident pages, and the shared ones among them.
     let statm = File::open("/proc/self/statm").ok();
     let mut reported_nanos = 0;
+    let mut indexes = IndexCache::default();
     loop {
         let (request, body) = match message::read::<Request>(&mut requests) {
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(()),
             result => result?,
         };
-        let (answer, parts) = perform(&request, &body)
+        let (answer, parts) = perform(&request, &body, &mut indexes)
             .unwrap_or_else(|reason| (Answer::Declined(reason.to_string()), Vec::new()));
 
         let [nanos, ..] = read_numbers(schedstat.as_ref());
@@ -77,6 +78,7 @@ pub(super) fn serve(mut socket: &UnixStream) -> io::Result<()> {
         reported_nanos = reported_nanos.max(nanos);
         let [_, resident, shared] = read_numbers(statm.as_ref());
         let memory = resident.saturating_sub(shared) * rustix::param::page_size() as u64;
+        let memory = memory.saturating_sub(indexes.bytes() as u64);
 
         let files: Vec<&[u8]> = parts.iter().map(Vec::as_slice).collect();
         socket.write_all(&message::encode(&Response { answer, cpu, memory }, &files)?)?;
@@ -84,11 +86,15 @@ pub(super) fn serve(mut socket: &UnixStream) -> io::Result<()> {
 }
 
 /// Returns the answer and the parts of its body.
-fn perform(request: &Request, body: &[u8]) -> Result<(Answer, Vec<Vec<u8>>), Declined> {
+fn perform(
+    request: &Request,
+    body: &[u8],
+    indexes: &mut IndexCache,
+) -> Result<(Answer, Vec<Vec<u8>>), Declined> {
     let Request { objects, hash, task } = request;
     match task {
         Task::Accept { push, pairs, tip_changes } => {
-            let mut store = ObjectStore::open(objects, *hash)?;
+            let mut store = ObjectStore::open(objects, *hash, indexes)?;
             let new = trued_pack::accept(&mut store, push, body)?;
             let has_questions = !pairs.is_empty() || tip_changes.is_some();
             if let Some(new) = new.as_ref().filter(|_| has_questions) {
@@ -107,7 +113,7 @@ fn perform(request: &Request, body: &[u8]) -> Result<(Answer, Vec<Vec<u8>>), Dec
             ))
         }
         Task::LfsPointers { staged, tip_changes } => {
-            let store = open_with_staged(request, staged.as_deref())?;
+            let store = open_with_staged(request, staged.as_deref(), indexes)?;
             Ok((Answer::LfsPointers(find_lfs_pointers(&store, tip_changes)), Vec::new()))
         }
         Task::Merge(packs) => {
@@ -115,25 +121,29 @@ fn perform(request: &Request, body: &[u8]) -> Result<(Answer, Vec<Vec<u8>>), Dec
             Ok((Answer::Merged(PackSummary::of(&new)), parts(Some(new))))
         }
         Task::Peel(ids) => {
-            let peeled = trued_pack::peel(&mut ObjectStore::open(objects, *hash)?, ids)?;
+            let peeled = trued_pack::peel(&mut ObjectStore::open(objects, *hash, indexes)?, ids)?;
             Ok((Answer::Peeled(peeled), Vec::new()))
         }
         Task::ReadFile { commit, path, max_size } => {
-            let store = ObjectStore::open(objects, *hash)?;
+            let store = ObjectStore::open(objects, *hash, indexes)?;
             let file = trued_pack::read_file(&store, commit, path, *max_size)?;
             Ok((Answer::File { mode: file.mode, id: file.id }, vec![file.content]))
         }
         Task::Ancestry { staged, pairs } => {
-            let store = open_with_staged(request, staged.as_deref())?;
+            let store = open_with_staged(request, staged.as_deref(), indexes)?;
             Ok((Answer::Ancestors(trued_pack::are_ancestors(&store, pairs)), Vec::new()))
         }
     }
 }
 
-fn open_with_staged(request: &Request, staged: Option<&Path>) -> Result<ObjectStore, Declined> {
-    let mut store = ObjectStore::open(&request.objects, request.hash)?;
+fn open_with_staged(
+    request: &Request,
+    staged: Option<&Path>,
+    indexes: &mut IndexCache,
+) -> Result<ObjectStore, Declined> {
+    let mut store = ObjectStore::open(&request.objects, request.hash, indexes)?;
     if let Some(staged) = staged {
-        store.add_packs(staged)?;
+        store.add_packs(staged, indexes)?;
     }
     Ok(store)
 }

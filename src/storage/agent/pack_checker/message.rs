@@ -73,7 +73,7 @@ pub(super) struct Response {
     pub(super) answer: Answer,
     /// The child's CPU time since its previous response.
     pub(super) cpu: Duration,
-    /// The child's private resident memory, in bytes.
+    /// The child's private resident memory without its cache, in bytes.
     pub(super) memory: u64,
 }
 

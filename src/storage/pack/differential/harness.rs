@@ -90,7 +90,12 @@ pub struct Case<'a> {
 
 impl Case<'_> {
     pub fn accept(&self) -> Result<Option<NewPack>, String> {
-        let mut store = ObjectStore::open(&self.repository.objects_dir(), self.hash).unwrap();
+        let mut store = ObjectStore::open(
+            &self.repository.objects_dir(),
+            self.hash,
+            &mut trued_pack::IndexCache::default(),
+        )
+        .unwrap();
         accept(&mut store, &self.push, &self.pack).map_err(|reason| reason.to_string())
     }
 

@@ -205,3 +205,30 @@ fn reads_other_tips_only_if_a_parent_is_not_a_tip() {
     assert!(!is_accepted(&first, &[], &[&missing, &second]));
     assert!(!is_accepted(&second, &[&second, &missing], &[]));
 }
+
+#[test]
+fn cached_index_hides_no_loss_of_its_files() {
+    let losses: [fn(&std::path::Path) -> std::io::Result<()>; 3] = [
+        |path| std::fs::remove_file(path),
+        |path| std::fs::write(path, ""),
+        |path| std::fs::write(path, vec![0; std::fs::read(path)?.len()]),
+    ];
+    for (extension, lose) in
+        ["pack", "idx"].into_iter().flat_map(|it| losses.map(|lose| (it, lose)))
+    {
+        let [client, server] = [(); 2].map(|()| Repository::new(crate::HashKind::Sha1));
+        let first = client.commit("main", &file("file", 1));
+        let stored = server.receive(&client, &first, &[]);
+        let second = client.commit("main", &format!("from {first}\n{}", file("other", 1)));
+        let pack = client.thin_pack(&second, &[&first]);
+        let mut indexes = crate::IndexCache::default();
+        let mut is_accepted = || {
+            let store =
+                crate::ObjectStore::open(&server.path().join("objects"), server.hash, &mut indexes);
+            crate::accept(&mut store.unwrap(), &super::push(&second, &[]), &pack).is_ok()
+        };
+        assert!(is_accepted());
+        lose(&server.pack_file(&stored.name, extension)).unwrap();
+        assert!(!is_accepted(), "{extension}");
+    }
+}
