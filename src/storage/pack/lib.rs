@@ -4,8 +4,8 @@
 //! after [`Declined`] the caller must let git decide. Nothing here writes to a repository.
 //!
 //! [`accept`], [`merge`] and [`peel`] serve pushes and ref listings. [`connectivity`] walks packs
-//! that are in memory, and [`PackBuilder`] packs new objects. The formats are described in
-//! `gitformat-pack(5)`. [`read_file`] serves reads of small files.
+//! that are in memory, [`merge_new`] joins them, and [`PackBuilder`] packs new objects. The formats
+//! are described in `gitformat-pack(5)`. [`read_file`] serves reads of small files.
 
 use serde::{Deserialize, Serialize};
 
@@ -30,7 +30,7 @@ pub use ancestry::{CommitPair, are_ancestors};
 pub use builder::{ObjectKind, PackBuilder};
 pub use file::{BlobMode, MAX_FILE_BYTES, SmallFile, read_file};
 pub use index_cache::IndexCache;
-pub use merge::{MAX_MERGE_BYTES, merge};
+pub use merge::{MAX_MERGE_BYTES, merge, merge_new};
 pub use new_files::{FileFilter, TipChange, TipChanges, find_new_files};
 pub use store::{ObjectStore, peel};
 

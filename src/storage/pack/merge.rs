@@ -35,18 +35,15 @@ struct Merge {
     decoder: Decoder,
     writer: PackWriter,
     written: HashMap<ObjectId, Written>,
+    /// Whether an object may be inflated and written whole, to end a long chain of deltas.
+    may_inflate: bool,
 }
 
 /// Returns one pack with every object of `packs`, which are stems in `objects/pack`, oldest first.
 ///
 /// The result can equal one of the sources, and then has its name.
 pub fn merge(objects_dir: &Path, hash: HashKind, packs: &[String]) -> Result<NewPack, Declined> {
-    let mut merge = Merge {
-        hash,
-        decoder: Decoder::new(Budget::DEFAULT_BYTES),
-        writer: PackWriter::new(hash),
-        written: HashMap::new(),
-    };
+    let mut merge = Merge::new(hash);
     let mut total = 0;
     for (number, stem) in packs.iter().enumerate() {
         let budget = &mut merge.decoder.budget;
@@ -70,7 +67,29 @@ pub fn merge(objects_dir: &Path, hash: HashKind, packs: &[String]) -> Result<New
     merge.writer.finish()
 }
 
+/// Like [`merge`], for results of [`crate::accept`] that are still in memory. It inflates no
+/// object, so its time and its result are proportional to the size of `packs`.
+pub fn merge_new(hash: HashKind, packs: &[&NewPack]) -> Result<NewPack, Declined> {
+    let mut merge = Merge { may_inflate: false, ..Merge::new(hash) };
+    for (number, new) in packs.iter().enumerate() {
+        let index = Index::from_bytes(&new.index, hash)?;
+        merge.add_pack(Pack { number, data: PackData::new(&new.pack, hash)?, index: &index })?;
+    }
+    merge.writer.finish()
+}
+
 impl Merge {
+    fn new(hash: HashKind) -> Self {
+        let decoder = Decoder::new(Budget::DEFAULT_BYTES);
+        Self {
+            hash,
+            decoder,
+            writer: PackWriter::new(hash),
+            written: HashMap::new(),
+            may_inflate: true,
+        }
+    }
+
     fn add_pack(&mut self, pack: Pack<'_>) -> Result<(), Declined> {
         let entries = pack.index.entries(&mut self.decoder.budget)?;
         let position_of = |entry: &Entry| {
@@ -119,6 +138,7 @@ impl Merge {
         let offset = self.writer.offset();
         let mut depth = base.map_or(0, |base| base.depth + 1);
         if depth > MAX_WRITTEN_DEPTH {
+            require(self.may_inflate, "a long chain of deltas")?;
             let object = self.decoder.read(pack, entry.offset)?.verified(id, self.hash)?;
             self.writer.compress(id, &object)?;
             depth = 0;

@@ -3,7 +3,7 @@
 use super::{HASHES, Repository, file};
 use crate::HashKind::Sha1;
 use crate::decode::checksum;
-use crate::merge;
+use crate::{merge, merge_new};
 
 #[test]
 fn keeps_every_object_once_and_limits_chains_of_deltas() {
@@ -16,19 +16,25 @@ fn keeps_every_object_once_and_limits_chains_of_deltas() {
         });
         client.git("fast-import --quiet --depth=0", &commits.collect::<Vec<_>>().concat());
         let mut tips = Vec::new();
-        let mut names = Vec::new();
+        let mut packs = Vec::new();
         let history = client.git("rev-list --reverse main", "");
         for commit in history.lines() {
             let pack = server.accept(commit, &tips, &client.thin_pack(commit, &tips));
             let pack = pack.unwrap().unwrap();
             std::fs::write(server.pack_file(&pack.name, "pack"), &pack.pack).unwrap();
             std::fs::write(server.pack_file(&pack.name, "idx"), &pack.index).unwrap();
-            names.push(pack.name);
+            packs.push(pack);
             tips = vec![commit];
         }
 
         let objects = server.path().join("objects");
+        let names: Vec<_> = packs.iter().map(|pack| pack.name.clone()).collect();
         let merged = merge(&objects, hash, &names).unwrap();
+        let packs: Vec<_> = packs.iter().collect();
+        assert!(
+            merge_new(hash, &packs[..50]).unwrap() == merge(&objects, hash, &names[..50]).unwrap()
+        );
+        assert!(merge_new(hash, &packs).is_err(), "the agent must not inflate objects");
         assert_eq!(merged.objects, 3 * 53);
         let copy = Repository::new(hash);
         copy.install(&merged);
