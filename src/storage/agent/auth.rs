@@ -30,7 +30,7 @@ pub(super) struct Authorizer {
     fleet: String,
     fileserver: String,
     trusted_keys: TrustedKeys,
-    /// Recent grants for reads, by the hash of their text.
+    /// Recent grants, by the hash of their text.
     signatures: Mutex<LruCache<blake3::Hash, Signed>>,
 }
 
@@ -110,9 +110,7 @@ impl Authorizer {
         })
         .map_err(|error| forbidden(format!("grant rejected: {error}")))?;
         let (role, keys) = found.ok_or_else(|| forbidden("the grant names no component"))?;
-        if grant.action == Action::Read {
-            self.signatures.lock().insert(hash, (grant.clone(), keys));
-        }
+        self.signatures.lock().insert(hash, (grant.clone(), keys));
         Ok((grant, role))
     }
 

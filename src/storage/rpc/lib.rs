@@ -13,11 +13,11 @@ mod import;
 mod operation;
 mod push;
 mod read;
-mod read_grants;
 mod read_pool;
 mod request;
 mod response;
 mod retry;
+mod signed_grants;
 
 pub use error_class::ErrorClass;
 pub use operation::stalled;
@@ -33,7 +33,7 @@ use serde::de::DeserializeOwned;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
-use trued_model::grant::{Action, Credentials, Endpoint, Grant};
+use trued_model::grant::{Credentials, Endpoint, Grant};
 use trued_model::wire::route::{Call, Empty, Invocation, Progress, Route};
 use trued_model::wire::scope::{self, Scope};
 use trued_model::wire::{
@@ -69,7 +69,7 @@ const LONG_GRANT_TTL: Duration = Duration::from_hours(12);
 pub struct AgentClient {
     clients: Arc<PinnedClients>,
     read_pool: Arc<read_pool::ReadPool>,
-    read_grants: Arc<read_grants::ReadGrants>,
+    signed_grants: Arc<signed_grants::SignedGrants>,
     batches: Arc<batch::Batches>,
     is_batched: bool,
     is_background: bool,
@@ -106,7 +106,7 @@ impl AgentClient {
         Ok(Self {
             clients: connection::clients(Identity::from_seed(&key.to_bytes())?),
             read_pool: Arc::default(),
-            read_grants: Arc::default(),
+            signed_grants: Arc::default(),
             batches: Arc::default(),
             is_batched: false,
             is_background: false,
@@ -250,11 +250,7 @@ impl AgentClient {
 
     fn request<'a>(&self, agent: &'a Endpoint, call: &Invocation) -> AgentRequest<'a> {
         let grant = self.grant(agent, &call.route, &call.scope);
-        let grant = if grant.action == Action::Read {
-            self.read_grants.sign(grant, &self.key)
-        } else {
-            grant.sign(&self.key)
-        };
+        let grant = self.signed_grants.sign(grant, &self.key);
         let request = AgentRequest::new(&self.clients, agent, &grant, call);
         if self.is_batched && call.route.is_batchable {
             request.batched(&self.batches)
