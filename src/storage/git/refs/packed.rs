@@ -90,9 +90,8 @@ impl PackedRefs {
     /// Prepares for about `lookups` searches. Loads the file if that is faster, or if it is not
     /// sorted.
     pub(super) fn prepare_lookups(&mut self, lookups: usize) -> Result<(), RpcError> {
-        let header = self.first_line()?;
         let blocks = self.len / u64::from(BLOCK_SIZE);
-        if !has_sorted_header(&header) || lookups as u64 > blocks {
+        if lookups as u64 > blocks || !has_sorted_header(&self.first_line()?) {
             self.loaded = Some(self.read_all()?);
         }
         Ok(())
