@@ -85,7 +85,7 @@ pub(super) fn paths_to_sync(directory: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(paths)
 }
 
-/// Syncs every file and directory of a tree.
+/// Syncs every file and directory of a tree, except for files that vanish meanwhile.
 pub(super) fn sync_tree(path: &Path) -> Result<(), RpcError> {
     walk(path, &mut |entry, _| File::open(entry)?.sync_all())
         .map_err(|error| io_error("cannot sync", path, &error))
@@ -149,7 +149,11 @@ fn walk(
         if kind.is_dir() {
             walk(&entry.path(), visit)?;
         } else if kind.is_file() {
-            visit(&entry.path(), &entry.metadata()?)?;
+            match entry.metadata().and_then(|metadata| visit(&entry.path(), &metadata)) {
+                // A push has renamed or deleted a file of its own.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                result => result?,
+            }
         }
     }
     visit(path, &fs::metadata(path)?)
@@ -257,6 +261,14 @@ mod tests {
     use super::*;
     use rustix::io::Errno;
     use trued_git::io_error::read_error;
+
+    #[test]
+    fn walk_skips_a_file_that_vanishes() {
+        let temp = tempfile::tempdir().unwrap();
+        let files = ["a", "b"].map(|name| temp.path().join(name));
+        files.iter().try_for_each(|file| fs::write(file, "")).unwrap();
+        walk(temp.path(), &mut |_, _| remove_files(&files).map_err(io::Error::other)).unwrap();
+    }
 
     #[test]
     fn transient_errors_are_not_corruption() {
