@@ -5,12 +5,11 @@ pub(crate) mod record;
 
 use crate::AgentSettings;
 use crate::errors::{limit_error, memory_error};
-use crate::storage::StagedObjects;
+use crate::storage::{StagedObjects, Staging};
 use finished::{FinishedPush, FinishedPushes};
 use parking_lot::{Mutex, MutexGuard};
 use record::PushRecord;
 use std::collections::HashMap;
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -270,17 +269,13 @@ impl PushSessions {
         }
     }
 
-    /// Returns the staged object directory of a ready push, or `None` if it has no objects.
+    /// Returns where the objects of a ready push are.
     ///
     /// # Errors
     /// Returns `NotFound` if the push is unknown, or `BadRequest` if it is not ready.
-    pub(crate) fn objects(
-        &self,
-        id: RepositoryId,
-        ingest: &str,
-    ) -> Result<Option<PathBuf>, RpcError> {
+    pub(crate) fn objects(&self, id: RepositoryId, ingest: &str) -> Result<Staging, RpcError> {
         match &find_session(&mut self.sessions.lock(), id, ingest)?.state {
-            SessionState::Ready(staged) => Ok(staged.objects().map(Path::to_owned)),
+            SessionState::Ready(staged) => Ok(staged.objects().clone()),
             _ => Err(RpcError::new(
                 RpcErrorCode::BadRequest,
                 "the objects of this push are not readable in its current state",

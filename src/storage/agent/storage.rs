@@ -44,8 +44,8 @@ pub use self::manifest::{open_file, pin};
 pub use self::prune::prune;
 pub(crate) use self::push::ObjectSizeCheck;
 pub use self::push::{
-    PreparedPush, SeverityError, StagedObjects, ingest, interrupted_pushes, pack_loose_refs,
-    prepare, recover_push, severities,
+    PreparedPush, SeverityError, StagedObjects, Staging, ingest, interrupted_pushes,
+    pack_loose_refs, prepare, recover_push, severities,
 };
 pub use self::quarantine::{list_quarantined, purge, quarantine};
 pub use self::repack::geometric::{has_too_many_packs, merge_small_packs};

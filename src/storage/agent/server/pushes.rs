@@ -27,6 +27,7 @@ use crate::push_sessions::ReceivingPush;
 use crate::push_sessions::record::PushRecord;
 use crate::replica_store::{OperationContext, ReplicaStore};
 use crate::state::AgentState;
+use crate::storage::Staging;
 use crate::{push, storage};
 
 /// The most commands whose refs are returned when a push begins.
@@ -132,8 +133,10 @@ pub(super) async fn staged_pack(
 ) -> Result<Response, RpcError> {
     let id = call.repository()?;
     let ingest = call.item()?;
-    let Some(objects) = agent.pushes.objects(id, &ingest)? else {
-        return Ok(Body::empty().into_response());
+    let objects = match agent.pushes.objects(id, &ingest)? {
+        Staging::Empty => return Ok(Body::empty().into_response()),
+        Staging::Memory(held) => return Ok(Body::from(held.new.pack.clone()).into_response()),
+        Staging::Directory(objects) => objects,
     };
     let pack = open_pack(&objects.join("pack")).await.map_err(|error| {
         RpcError::new(

@@ -15,6 +15,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use trued_model::id::RepositoryId;
 use trued_model::wire::RpcError;
+use trued_pack::NewPack;
 use trued_runtime::shutdown::failpoint;
 
 /// Directory for new packs. Git does not search it, and abandoned files in it are removed with
@@ -24,39 +25,71 @@ pub(super) const REPACK_TMP_DIR: &str = "objects/tmp_repack";
 pub(super) const MOVING: &str = "moving";
 /// Extension of the marker for a replaced pack, which is deleted once no reader needs it.
 pub(super) const REPLACED: &str = "replaced";
+/// Extension of a file that a push is writing. Git ignores it.
+pub(super) const INCOMING: &str = "incoming";
 /// A pack's files in deletion order, index first.
 const DELETION_ORDER: &[&str] = &["idx", "bitmap", "rev", "mtimes", "keep", "pack", REPLACED];
 
-/// Installs the synced packs from these directories in a replica, syncs its pack directory once and
+/// A synced file that belongs to a new pack.
+#[derive(Debug, Clone)]
+pub(super) struct NewFile {
+    pub(super) path: PathBuf,
+    /// Its name in the replica's pack directory.
+    pub(super) name: String,
+}
+
+impl NewFile {
+    /// Places the `number`th pack of a batch and its index in the pack directory `to`, which keeps
+    /// their inodes near the replica's. The names repeat, so that crashes leave at most one batch.
+    pub(super) fn incoming(to: &Path, number: usize, new: &NewPack) -> [Self; 2] {
+        ["pack", "idx"].map(|extension| Self {
+            path: to.join(format!("tmp_{number}_{extension}.{INCOMING}")),
+            name: format!("{}.{extension}", new.name),
+        })
+    }
+}
+
+/// Lists the files in a directory of new packs. Blocks.
+pub(super) fn files_in(directory: &Path) -> Result<Vec<NewFile>, RpcError> {
+    let names = disk::list_names(directory)?.into_iter();
+    Ok(names.map(|name| NewFile { path: directory.join(&name), name }).collect())
+}
+
+/// Installs the synced packs from this directory in a replica, syncs its pack directory once and
 /// records the change in the inventory.
 pub(super) async fn install(
     store: &ReplicaStore,
     id: RepositoryId,
-    sources: Vec<PathBuf>,
+    source: PathBuf,
 ) -> Result<(), RpcError> {
     let inventory = Arc::clone(&store.inventory);
     let to = pack_directory(store, id);
+    let lock = store.layout.lock(id);
     disk::blocking(move || {
-        install_unsynced(&inventory, id, &sources, &to)?;
+        install_unsynced(&inventory, id, files_in(&source)?, &to, lock)?;
         disk::sync(&to)
     })
     .await
 }
 
-/// Like [`install`], for a caller that syncs the pack directory `to` itself. Blocks.
+/// Like [`install`], for a caller that syncs the pack directory `to` itself. `lock` is the
+/// replica's lock file. Blocks.
 pub(super) fn install_unsynced(
     inventory: &Arc<Inventory>,
     id: RepositoryId,
-    sources: &[PathBuf],
+    files: Vec<NewFile>,
     to: &Path,
+    lock: PathBuf,
 ) -> Result<(), RpcError> {
-    let listings: Vec<_> =
-        sources.iter().map(|from| disk::list_names(from)).collect::<Result<_, _>>()?;
-    let packs = listings.iter().flat_map(|files| stems_with_extension(files, "pack")).collect();
+    let packs = stems(&files);
     let _change = inventory
         .begin_change(id, changed_files(&packs))
         .map_err(|error| disk::io_error("cannot inspect", to, &error))?;
-    sources.iter().zip(listings).try_for_each(|(from, files)| move_packs(from, files, to))
+    move_packs(files, to, Some(lock))
+}
+
+fn stems(files: &[NewFile]) -> BTreeSet<String> {
+    files.iter().filter_map(|file| file.name.strip_suffix(".pack")).map(str::to_owned).collect()
 }
 
 /// Deletes packs of a replica that are no longer read or needed, and records the change in the
@@ -85,27 +118,28 @@ fn changed_files(packs: &BTreeSet<String>) -> ChangedFiles {
     ChangedFiles::Listed(packs.iter().flat_map(files).map(PathBuf::from).collect())
 }
 
-fn move_packs(from: &Path, mut files: Vec<String>, to: &Path) -> Result<(), RpcError> {
+/// `lock` is the replica's lock file, to which the markers are linked.
+fn move_packs(mut files: Vec<NewFile>, to: &Path, lock: Option<PathBuf>) -> Result<(), RpcError> {
     // Git discovers packs by their indexes, so move those last.
-    files.sort_by_key(|name| match name.rsplit_once('.') {
+    files.sort_by_key(|file| match file.name.rsplit_once('.') {
         Some((_, "pack")) => 0,
         Some((_, "idx")) => 2,
         _ => 1,
     });
 
-    let packs = stems_with_extension(&files, "pack");
-    create_markers(to, &packs, MOVING)?;
+    let packs = stems(&files);
+    mark_moving(to, &packs, lock)?;
     // The same pack may already exist. If it was a cruft pack, its timestamps no longer apply. If
     // it was marked as replaced, it is needed again.
     for extension in ["mtimes", REPLACED] {
         remove_with_extension(to, &packs, extension)?;
     }
 
-    for name in &files {
+    for NewFile { path, name } in &files {
         let target = to.join(name);
         // Packs are named by content hash, so an existing file is identical.
         if fs::symlink_metadata(&target).is_err() {
-            let moved = fs::rename(from.join(name), &target);
+            let moved = fs::rename(path, &target);
             moved.map_err(|error| disk::io_error("cannot install", &target, &error))?;
         }
         failpoint("packs.installing");
@@ -122,7 +156,7 @@ pub(super) fn remove_multi_pack_index(directory: &Path) -> Result<(), RpcError> 
 pub(super) fn delete_files(directory: &Path, packs: &BTreeSet<String>) -> Result<(), RpcError> {
     // The markers must be durable before the first file is deleted, and remain until the last
     // deletion is durable.
-    create_markers(directory, packs, MOVING)?;
+    mark_moving(directory, packs, None)?;
     disk::sync(directory)?;
     for extension in DELETION_ORDER {
         remove_with_extension(directory, packs, extension)?;
@@ -132,17 +166,20 @@ pub(super) fn delete_files(directory: &Path, packs: &BTreeSet<String>) -> Result
     remove_with_extension(directory, packs, MOVING)
 }
 
-/// Cleans up after a crash: unmarks complete packs and deletes incomplete ones. Requires exclusive
-/// access, because a pack that a push is installing looks the same.
+/// Cleans up after a crash: unmarks complete packs, and deletes incomplete and incoming ones.
+/// Requires exclusive access, because a pack that a push is installing looks the same.
 pub(super) fn clean_up(directory: &Path) -> Result<(), RpcError> {
     let names = disk::list_names(directory)?;
     delete_files(directory, &incomplete(&names))?;
+    remove_with_extension(directory, &stems_with_extension(&names, INCOMING), INCOMING)?;
     remove_with_extension(directory, &stems_with_extension(&names, MOVING), MOVING)
 }
 
 /// Marks packs as replaced by newer ones.
 pub(super) fn mark_replaced(directory: &Path, packs: &BTreeSet<String>) -> Result<(), RpcError> {
-    create_markers(directory, packs, REPLACED)?;
+    for stem in packs {
+        create_marker(&directory.join(format!("{stem}.{REPLACED}")))?;
+    }
     disk::sync(directory)
 }
 
@@ -160,14 +197,26 @@ pub(super) fn incomplete(names: &[String]) -> BTreeSet<String> {
     moving.filter(|stem| !exists(stem, "pack") || !exists(stem, "idx")).collect()
 }
 
-fn create_markers(
+/// Does not truncate, because a marker that a crash has left can share its inode with a push's
+/// record.
+fn create_marker(path: &Path) -> Result<(), RpcError> {
+    let created = File::options().append(true).create(true).open(path);
+    created.map(drop).map_err(|error| disk::io_error("cannot create", path, &error))
+}
+
+/// Only a marker's name matters, and a link costs far less than an inode. So the markers are links
+/// to `original`, or else to each other.
+fn mark_moving(
     directory: &Path,
     packs: &BTreeSet<String>,
-    extension: &str,
+    mut original: Option<PathBuf>,
 ) -> Result<(), RpcError> {
     for stem in packs {
-        let path = directory.join(format!("{stem}.{extension}"));
-        File::create(&path).map_err(|error| disk::io_error("cannot create", &path, &error))?;
+        let path = directory.join(format!("{stem}.{MOVING}"));
+        if original.as_ref().is_none_or(|file| fs::hard_link(file, &path).is_err()) {
+            create_marker(&path)?;
+            original = Some(path);
+        }
     }
     Ok(())
 }
@@ -240,7 +289,18 @@ mod tests {
         let packs = BTreeSet::from([stem]);
         mark_replaced(&to, &packs).unwrap();
         assert_eq!(replaced(&to).unwrap(), packs);
-        move_packs(&from, disk::list_names(&from).unwrap(), &to).unwrap();
+        move_packs(files_in(&from).unwrap(), &to, None).unwrap();
         assert_eq!(replaced(&to).unwrap(), BTreeSet::new());
+    }
+
+    #[test]
+    fn marking_again_does_not_change_the_linked_file() {
+        let temp = tempfile::tempdir().unwrap();
+        let lock = temp.path().join("7.lock");
+        fs::write(&lock, "a record").unwrap();
+        let packs = BTreeSet::from(["pack-1".to_owned()]);
+        mark_moving(temp.path(), &packs, Some(lock.clone())).unwrap();
+        delete_files(temp.path(), &packs).unwrap();
+        assert_eq!(fs::read_to_string(lock).unwrap(), "a record");
     }
 }

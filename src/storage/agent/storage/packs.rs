@@ -4,7 +4,8 @@
 //! index, which detects truncated or mismatched files in a few reads. The *full* check hashes every
 //! byte against the trailer and is used after a transfer.
 
-use super::{derived, pack_moves};
+use super::derived;
+use super::pack_moves::{self, NewFile};
 use crate::base::{self, LinkedBase};
 use crate::disk;
 use crate::errors::corrupt_error;
@@ -342,21 +343,38 @@ pub(super) fn check_pack_against_index(
     Ok(trailer)
 }
 
-/// Creates a temporary directory with a pack and its index, read-only like those that git writes.
-/// Syncs only the files, because they must still be installed.
+/// Creates a temporary directory with a pack and its index. Syncs only the files, because they must
+/// still be installed.
 pub(super) fn write_synced(directory: &Path, new: &NewPack) -> Result<(), RpcError> {
-    let create = |extension: &str, content: &[u8]| -> std::io::Result<File> {
-        let path = directory.join(format!("{}.{extension}", new.name));
-        let mut file = File::options().write(true).create_new(true).mode(0o444).open(path)?;
+    let created = crate::durable::private_directory().recursive(true).create(directory);
+    created.map_err(|error| disk::io_error("cannot write a pack to", directory, &error))?;
+    write_files(new, &file_names(new).map(|name| NewFile { path: directory.join(&name), name }))
+}
+
+/// Returns the names of the pack and its index.
+pub(super) fn file_names(new: &NewPack) -> [String; 2] {
+    ["pack", "idx"].map(|extension| format!("{}.{extension}", new.name))
+}
+
+/// Writes and syncs a pack and its index, read-only like those that git writes. Replaces leftovers.
+pub(super) fn write_files(new: &NewPack, [pack, index]: &[NewFile; 2]) -> Result<(), RpcError> {
+    let create = |path: &Path, content: &[u8]| -> std::io::Result<File> {
+        let open = || File::options().write(true).create_new(true).mode(0o444).open(path);
+        let mut file = match open() {
+            Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => {
+                fs::remove_file(path).and_then(|()| open())?
+            }
+            opened => opened?,
+        };
         file.write_all(content)?;
         Ok(file)
     };
     let write = || -> std::io::Result<()> {
-        crate::durable::private_directory().recursive(true).create(directory)?;
         // Both are written first, so that one commit of the file system's journal covers them.
-        [create("pack", &new.pack)?, create("idx", &new.index)?].iter().try_for_each(File::sync_all)
+        let files = [create(&pack.path, &new.pack)?, create(&index.path, &new.index)?];
+        files.iter().try_for_each(File::sync_all)
     };
-    write().map_err(|error| disk::io_error("cannot write a pack to", directory, &error))
+    write().map_err(|error| disk::io_error("cannot write", &pack.path, &error))
 }
 
 /// What an index records about its pack.

@@ -17,6 +17,7 @@ mod install;
 mod object_sizes;
 mod prepare;
 mod staged;
+mod staging;
 mod transaction;
 
 pub use commit::{pack_loose_refs, recover_push};
@@ -25,6 +26,7 @@ pub use ingest::ingest;
 pub(crate) use object_sizes::ObjectSizeCheck;
 pub use prepare::{PreparedPush, interrupted_pushes, prepare};
 pub use staged::StagedObjects;
+pub use staging::Staging;
 
 use trued_model::wire::push::LIMIT_EXCEEDED;
 use trued_model::wire::{RpcError, RpcErrorCode};

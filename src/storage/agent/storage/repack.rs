@@ -241,7 +241,7 @@ impl<'a> Repacker<'a> {
         if no_readers && self.delete_replaced(&[], Vec::new()).await? {
             return Ok(true);
         }
-        // Each push adds a pack. A multi-pack index keeps reads cheap meanwhile.
+        // Pushes keep adding packs. A multi-pack index keeps reads cheap meanwhile.
         self.write_indexes().await?;
         let message =
             format!("repack skipped: {count} old packs stay because readers are still using them");
@@ -485,7 +485,7 @@ impl<'a> Repacker<'a> {
     async fn install_synced(&self) -> Result<(), RpcError> {
         let temp_dir = self.path().join(pack_moves::REPACK_TMP_DIR);
         let packs = temp_dir.join("pack");
-        pack_moves::install(self.store, self.id, vec![packs]).await?;
+        pack_moves::install(self.store, self.id, packs).await?;
         // Files that already existed stay behind. Installing them again without their `.mtimes`
         // file would discard the object timestamps.
         disk::blocking(move || disk::remove_tree(&temp_dir)).await

@@ -159,14 +159,16 @@ pub(super) fn remove_stale_locks(repository: &Path) -> Result<Vec<String>, RpcEr
     Ok(removed)
 }
 
-/// Removes temporary object files and packs that were never installed. Safe during pushes, which
-/// install only complete packs.
+/// Removes temporary object files and packs that were never installed. Safe during pushes, whose
+/// files it leaves to [`pack_moves::clean_up`].
 pub(super) fn remove_temporary(repository: &Path) -> Result<Vec<String>, RpcError> {
     let mut removed = Vec::new();
     if remove_entry(&repository.join(pack_moves::REPACK_TMP_DIR))? {
         removed.push(pack_moves::REPACK_TMP_DIR.to_owned());
     }
-    let is_temporary = |name: &str| name.starts_with("tmp_") || is_lock(name);
+    let is_temporary = |name: &str| {
+        (name.starts_with("tmp_") && !name.ends_with(pack_moves::INCOMING)) || is_lock(name)
+    };
     let objects = repository.join("objects");
     remove_matching(repository, &objects, Depth::Recursive, &is_temporary, &mut removed)?;
     Ok(removed)

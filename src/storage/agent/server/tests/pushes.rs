@@ -33,6 +33,9 @@ use trued_model::wire::{
 use trued_testkit::git::git_with_input;
 use trued_testkit::{secs, wait_until_async};
 
+/// A push of this size is checked without git, but does not wait in memory.
+const ON_DISK_BYTES: usize = trued_pack::MAX_PUSH_BYTES / 2;
+
 /// An agent with one repository, and the work tree that it was imported from.
 struct PushFixture {
     agent: TestAgent,
@@ -115,6 +118,14 @@ impl PushFixture {
         self.git(&["add", "."], b"");
         self.git(&["commit", "--quiet", "-m", file], b"");
         self.tip()
+    }
+
+    /// Commits a file of so many incompressible bytes.
+    fn commit_noise(&self, bytes: usize) -> String {
+        let mut noise = vec![0; bytes];
+        blake3::Hasher::new().finalize_xof().fill(&mut noise);
+        std::fs::write(self.work.path().join("noise"), noise).unwrap();
+        self.commit("large")
     }
 
     fn tip(&self) -> String {
@@ -319,6 +330,8 @@ impl PushFixture {
 
     fn leftovers(&self) -> Vec<PathBuf> {
         let mut leftovers = locks(&self.replica_path());
+        let has_record = |lock: &PathBuf| lock.metadata().is_ok_and(|file| file.len() > 0);
+        leftovers.extend(Some(self.layout().lock(ID)).filter(has_record));
         for directory in [self.layout().staging(), self.layout().prepared_pushes()] {
             leftovers.extend(
                 std::fs::read_dir(directory)

@@ -84,7 +84,7 @@ impl AncestryCheck<'_> {
         self.time_left()?;
         let checker = Arc::clone(&self.store.pack_checker);
         let repository = self.staged.repository.clone();
-        let staged = self.staged.objects.clone();
+        let staged = self.staged.objects.directory().await.ok()?;
         let format = self.staged.format;
         let pairs = pairs(moves);
         let meter = UsageMeter::current().unwrap_or_default();
@@ -114,7 +114,8 @@ impl AncestryCheck<'_> {
     async fn run(&self, arguments: &[&str], input: &[u8]) -> Option<GitOutput> {
         let timeout = self.time_left()?;
         // Git does not verify a commit graph against the commits.
-        let command = self.staged.git(self.store, arguments).setting("core.commitGraph", "false");
+        let command =
+            self.staged.git(self.store, arguments).await.ok()?.setting("core.commitGraph", "false");
         let output = command.run(input, MAX_OUTPUT_BYTES, timeout, &self.work.cancel).await;
         output.inspect_err(|error| tracing::info!(%error, "cannot check ancestry")).ok()
     }

@@ -109,7 +109,7 @@ impl ConnectivityCheck<'_> {
     ) -> Result<BTreeMap<String, String>, RpcError> {
         let arguments = ["cat-file", "--batch-check=%(objectname) %(objecttype)"];
         let max_output = oids.iter().map(|oid| oid.len() + MAX_TYPE_SUFFIX_LEN).sum();
-        let command = self.staged.git(self.store, &arguments);
+        let command = self.staged.git(self.store, &arguments).await?;
         let output = command
             .run(&format_lines(oids.iter().copied()), max_output, GIT_TIMEOUT, self.cancel)
             .await;
@@ -158,7 +158,7 @@ impl ConnectivityCheck<'_> {
         if self.staged.bytes > MAX_SHORT_PACK {
             return Ok(None);
         }
-        let output = match self.walk(oids.iter().copied(), &[]).await {
+        let output = match self.walk(oids.iter().copied(), &[]).await? {
             Err(GitError::OutputTooLarge(_)) => return Ok(None),
             output => output.map_err(|error| process_error(&error))?,
         };
@@ -170,7 +170,7 @@ impl ConnectivityCheck<'_> {
 
     /// Walks from these objects to the history of the known tips and all branches.
     async fn is_connected(&self, oids: &[&str]) -> Result<bool, RpcError> {
-        let output = self.walk(oids.iter().copied(), &["--not", "--branches", "--quiet"]).await;
+        let output = self.walk(oids.iter().copied(), &["--not", "--branches", "--quiet"]).await?;
         let output = output.map_err(|error| process_error(&error))?;
         self.staged.check_memory(self.store, &output)?;
         Ok(output.ok())
@@ -180,12 +180,12 @@ impl ConnectivityCheck<'_> {
         &self,
         oids: impl Iterator<Item = &str>,
         options: &[&str],
-    ) -> Result<GitOutput, GitError> {
+    ) -> Result<Result<GitOutput, GitError>, RpcError> {
         let mut input = format_lines(oids);
         input.extend(self.tips.iter().flat_map(|tip| format!("^{tip}\n").into_bytes()));
         let arguments = [&["rev-list", "--objects", "--stdin"], options].concat();
-        let command = self.staged.git(self.store, &arguments);
-        command.run(&input, MAX_SHORT_WALK_BYTES, GIT_TIMEOUT, self.cancel).await
+        let command = self.staged.git(self.store, &arguments).await?;
+        Ok(command.run(&input, MAX_SHORT_WALK_BYTES, GIT_TIMEOUT, self.cancel).await)
     }
 }
 

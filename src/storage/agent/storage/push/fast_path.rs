@@ -4,7 +4,7 @@
 //! same bytes, so its checks and messages apply.
 
 use std::collections::BTreeSet;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use tokio::io::{AsyncRead, AsyncReadExt as _};
@@ -19,15 +19,17 @@ use trued_runtime::memory::{self, MemoryBudget};
 
 use super::ancestry;
 use super::commands::{MAX_COMMANDS, is_branch, new_object, tip_changes};
-use crate::disk;
+use super::staging::Staging;
 use crate::pack_checker::{AcceptedPush, PackChecker, PushQuestions};
 use crate::ref_cache::{RefCache, RefSource, Reread};
 use crate::replica_store::{OperationContext, ReplicaStore};
 use crate::space::{Reservation, SpaceTracker};
-use crate::storage::packs;
 
 /// Maximum number of other branches whose tips the checker receives as known to be connected.
 const MAX_OTHER_TIPS: usize = 64;
+/// Largest pack, with its index, that waits in memory for its batch. Its files would cost more than
+/// its bytes. A larger one is written at once, because a batch writes under the push lock.
+const MAX_HELD_BYTES: usize = 64 * 1024;
 /// First capacity of the buffer, which holds most pushes.
 const INITIAL_BUFFER_SIZE: usize = 8 * 1024;
 
@@ -37,7 +39,7 @@ pub(super) struct PackStart {
     pub(super) bytes: Vec<u8>,
     /// Whether the upload has ended within the size limits.
     pub(super) is_complete: bool,
-    memory: memory::Reservation,
+    _memory: memory::Reservation,
 }
 
 impl PackStart {
@@ -69,7 +71,7 @@ impl PackStart {
             }
             work.report_bytes("receiving", received, ByteSize::ZERO);
         };
-        Ok(Self { bytes, is_complete, memory })
+        Ok(Self { bytes, is_complete, _memory: memory })
     }
 }
 
@@ -85,16 +87,16 @@ pub(super) struct FastPath {
     refs: Arc<RefCache>,
     space: Arc<SpaceTracker>,
     meter: Arc<UsageMeter>,
+    account: memory::Account,
     commands: Vec<RefCommand>,
     pairs: Vec<CommitPair>,
     finds_lfs_pointers: bool,
     limits: IngestLimits,
 }
 
-/// A push whose objects are checked and synced.
+/// A push whose objects are checked.
 pub(super) struct StagedPack {
-    /// The staging directory, or `None` if the push has no objects.
-    pub(super) directory: Option<PathBuf>,
+    pub(super) objects: Staging,
     pub(super) reservation: Reservation,
     /// The checker's answer for each move. Empty if it was not asked.
     pub(super) ancestors: Vec<Option<bool>>,
@@ -114,6 +116,7 @@ impl FastPath {
             refs: Arc::clone(&store.refs),
             space: Arc::clone(&store.space),
             meter: UsageMeter::current().unwrap_or_default(),
+            account: MemoryBudget::process().account(&request.client),
             commands: request.commands.clone(),
             pairs: ancestry::pairs(&request.moves),
             finds_lfs_pointers: request.finds_lfs_pointers,
@@ -121,50 +124,46 @@ impl FastPath {
         })
     }
 
-    /// Checks the push and writes its pack to `directory`. Blocks. Returns `None`, and leaves no
-    /// files, if git must decide. The caller must hold a pack pin.
+    /// Checks the push and stages its pack, in memory or in `directory`. Blocks. Returns `None`,
+    /// and leaves no files, if git must decide. The caller must hold a pack pin.
     pub(super) fn stage(
         &self,
         source: &RefSource,
-        pack: &mut PackStart,
-        directory: &Path,
+        pack: &[u8],
+        directory: PathBuf,
     ) -> Option<StagedPack> {
         let sets_objects = self.commands.iter().any(|command| new_object(command).is_some());
-        let AcceptedPush { pack: new, ancestors, lfs_pointers } =
-            if sets_objects || !pack.bytes.is_empty() {
-                let (push, questions) = self.describe(source)?;
-                let repository = &source.repository;
-                self.checker.accept(
-                    repository,
-                    source.format,
-                    push,
-                    questions,
-                    &pack.bytes,
-                    &self.meter,
-                )?
-            } else {
-                AcceptedPush::default()
-            };
+        let AcceptedPush { pack: new, ancestors, lfs_pointers } = if sets_objects
+            || !pack.is_empty()
+        {
+            let (push, questions) = self.describe(source)?;
+            let repository = &source.repository;
+            self.checker.accept(repository, source.format, push, questions, pack, &self.meter)?
+        } else {
+            AcceptedPush::default()
+        };
         let Some(new) = new else {
             // As with git, a full disk refuses even an empty pack.
-            let reservation = self.space.reserve(ByteSize::from_usize(pack.bytes.len())).ok()?;
-            return Some(StagedPack { directory: None, reservation, ancestors, lfs_pointers });
+            let reservation = self.space.reserve(ByteSize::from_usize(pack.len())).ok()?;
+            return Some(StagedPack {
+                objects: Staging::Empty,
+                reservation,
+                ancestors,
+                lfs_pointers,
+            });
         };
 
         let size = new.pack.len() + new.index.len();
-        pack.memory.grow(size).ok()?;
+        let memory = self.account.reserve(size).ok()?;
         let reservation = self.space.reserve(ByteSize::from_usize(size)).ok()?;
-        if packs::write_synced(&directory.join("pack"), &new).is_err() {
-            let _ = disk::remove_tree(directory);
-            return None;
-        }
-        reservation.record_written(ByteSize::from_usize(size));
-        Some(StagedPack {
-            directory: Some(directory.to_owned()),
-            reservation,
-            ancestors,
-            lfs_pointers,
-        })
+        let objects = if size <= MAX_HELD_BYTES {
+            Staging::in_memory(new, directory, memory)
+        } else {
+            let written = Staging::on_disk(&new, directory).ok()?;
+            reservation.record_written(ByteSize::from_usize(size));
+            written
+        };
+        Some(StagedPack { objects, reservation, ancestors, lfs_pointers })
     }
 
     fn describe(&self, source: &RefSource) -> Option<(Push, PushQuestions)> {

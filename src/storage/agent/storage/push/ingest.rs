@@ -1,5 +1,4 @@
-//! Receives a push's objects into a private staging directory and validates them as untrusted
-//! input.
+//! Receives a push's objects and validates them as untrusted input. No reader sees them yet.
 //!
 //! A plainly well-formed small pack takes the [fast path](super::fast_path). Git checks all others.
 //!
@@ -27,6 +26,7 @@ use trued_model::wire::push::{IngestRequest, IngestResult, LfsPointer, RefComman
 use super::commands::tip_changes;
 use super::fast_path::{FastPath, PackStart, StagedPack};
 use super::staged::{CheckedValues, StagedObjects, upload_error};
+use super::staging::Staging;
 use super::{ancestry, connectivity};
 use crate::ref_cache::RefSource;
 use crate::replica_store::{OperationContext, ReplicaStore};
@@ -124,7 +124,7 @@ async fn find_lfs_pointers(
     } else {
         RefSelection::any()
     };
-    let objects = staged.objects.clone();
+    let objects = staged.objects.directory().await.ok()?;
     let checker = Arc::clone(&store.pack_checker);
     let refs = Arc::clone(&store.refs);
     let repository = staged.repository.clone();
@@ -155,7 +155,7 @@ async fn begin(
     id: RepositoryId,
     name: &str,
     request: &IngestRequest,
-    mut start: PackStart,
+    start: PackStart,
 ) -> Result<Begun, RpcError> {
     let pin = store.pins.read(id).await;
     let fast_path = FastPath::new(store, request, &start);
@@ -175,12 +175,12 @@ async fn begin(
             ballast::make_room_for_deletion(&layout, refs, &source.repository.join("packed-refs"));
         }
 
-        let accepted = fast_path.and_then(|path| path.stage(&source, &mut start, &directory));
+        let accepted = fast_path.and_then(|path| path.stage(&source, &start.bytes, directory));
         let is_accepted = accepted.is_some();
         let pack = match accepted {
             Some(pack) => pack,
             None => StagedPack {
-                directory: None,
+                objects: Staging::Empty,
                 reservation: space.reserve(ByteSize::ZERO)?,
                 ancestors: Vec::new(),
                 lfs_pointers: Vec::new(),
@@ -188,7 +188,7 @@ async fn begin(
         };
         let staged = StagedObjects {
             repository: source.repository,
-            objects: pack.directory,
+            objects: pack.objects,
             bytes: ByteSize::ZERO,
             checked: CheckedValues::default(),
             format: source.format,

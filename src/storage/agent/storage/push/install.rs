@@ -5,19 +5,22 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::path::PathBuf;
+use std::iter::zip;
 
 use tokio_util::sync::CancellationToken;
+use trued_model::fleet::ObjectFormat;
 use trued_model::id::RepositoryId;
 use trued_model::wire::RpcError;
 use trued_model::wire::push::RefCommand;
 
 use super::commands::{is_branch, new_object};
 use super::staged::StagedObjects;
+use super::staging::Staging;
 use super::{connectivity, rejected};
 use crate::pins::PackPin;
 use crate::replica_store::ReplicaStore;
-use crate::storage::{pack_moves, replica_dir};
+use crate::storage::pack_moves::{self, NewFile};
+use crate::storage::{packs, replica_dir};
 use crate::{disk, errors};
 
 /// Checks the values that no upload has checked for their ref, or whose objects a repack or a new
@@ -65,35 +68,68 @@ pub(super) async fn check_values(
     Ok(pin)
 }
 
-/// Moves the packs of these staging directories into the replica. Blocks.
+/// Moves the staged packs into the replica. Those in memory become one pack, so that a busy
+/// repository gains a pack for each batch instead of each push. Blocks.
 pub(super) fn move_packs(
     store: &ReplicaStore,
     id: RepositoryId,
-    staging: &[PathBuf],
+    format: ObjectFormat,
+    staging: &[Staging],
 ) -> Result<(), RpcError> {
     if staging.is_empty() {
         return Ok(());
     }
-    let sources: Vec<_> = staging.iter().map(|objects| objects.join("pack")).collect();
+    let mut files = Vec::new();
+    let mut held = Vec::new();
+    for objects in staging {
+        match objects {
+            Staging::Empty => {}
+            Staging::Memory(pack) => held.push(&pack.new),
+            Staging::Directory(objects) => {
+                files.extend(pack_moves::files_in(&objects.join("pack"))?);
+            }
+        }
+    }
+    // Packs that cannot simply be concatenated stay apart.
+    let merged =
+        (held.len() > 1).then(|| trued_pack::merge_new(trued_git::hash_kind(format), &held));
+    if let Some(Ok(merged)) = &merged {
+        held = vec![merged];
+    }
+
     let to = pack_moves::pack_directory(store, id);
-    pack_moves::install_unsynced(&store.inventory, id, &sources, &to)
+    let incoming: Vec<_> =
+        (0..).zip(&held).map(|(number, new)| NewFile::incoming(&to, number, new)).collect();
+    files.extend(incoming.iter().flatten().cloned());
+    let result = zip(&held, &incoming).try_for_each(|(new, pair)| packs::write_files(new, pair));
+    let result = result.and_then(|()| {
+        pack_moves::install_unsynced(&store.inventory, id, files, &to, store.layout.lock(id))
+    });
+    for file in incoming.iter().flatten() {
+        // It remains after an error, or if the replica had the pack.
+        let _ = fs::remove_file(&file.path);
+    }
+    result
 }
 
 /// Makes the moved packs durable and removes their staging directories. Blocks.
 pub(super) fn finish(
     store: &ReplicaStore,
     id: RepositoryId,
-    staging: &[PathBuf],
+    staging: &[Staging],
 ) -> Result<(), RpcError> {
     if staging.is_empty() {
         return Ok(());
     }
     disk::sync(&pack_moves::pack_directory(store, id))?;
     for objects in staging {
-        // Files remain if the replica already had the pack.
-        if fs::remove_dir(objects.join("pack")).and_then(|()| fs::remove_dir(objects)).is_err() {
-            // The packs are installed, so the push goes on. The next startup tries again.
-            let _ = disk::remove_tree(objects);
+        match objects {
+            Staging::Empty => {}
+            Staging::Memory(held) => held.remove_copy(),
+            Staging::Directory(objects) => {
+                // The packs are installed, so the push goes on. The next startup tries again.
+                let _ = disk::remove_tree(objects);
+            }
         }
     }
     Ok(())

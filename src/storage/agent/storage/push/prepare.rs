@@ -1,12 +1,12 @@
 //! Prepares a push: installs its objects, locks its refs, persists a record and computes the vote.
 //!
 //! The record is persisted before the vote and used to recover from a crash during the commit.
-//! Everything is written before the first sync, so that the syncs share the file system's commits.
+//! Packs are synced before they are installed. All else is written before its first sync, so that
+//! the syncs share the file system's commits.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, Write as _};
-use std::path::PathBuf;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -23,6 +23,7 @@ use trued_runtime::shutdown::failpoint;
 
 use super::install;
 use super::staged::StagedObjects;
+use super::staging::Staging;
 use super::transaction::{self, RefTransaction, RefUpdateTarget};
 use crate::layout::RootLayout;
 use crate::ref_cache::LockedRefs;
@@ -74,7 +75,11 @@ pub async fn prepare(
     validate_commands(&request.commands, format.ok_or_else(nothing_to_prepare)?)?;
     let pin = install::check_values(store, id, staged, &request.commands, cancel).await?;
 
-    let staging: Vec<_> = staged.iter().filter_map(|objects| objects.objects.clone()).collect();
+    let staging: Vec<_> = staged
+        .iter()
+        .map(|objects| objects.objects.clone())
+        .filter(|objects| !matches!(objects, Staging::Empty))
+        .collect();
     let pushed_bytes: ByteSize = staged.iter().map(|objects| objects.bytes).sum();
     let preparation = Preparation {
         store: Arc::clone(store),
@@ -90,7 +95,7 @@ pub async fn prepare(
     // One pin is enough for the whole batch.
     let mut pin = Some(pin);
     for objects in staged {
-        objects.objects = None;
+        objects.objects = Staging::Empty;
         objects.pin = pin.take();
     }
     result
@@ -112,12 +117,12 @@ type PrepareResult = Result<(Option<PreparedPush>, Vote), RpcError>;
 
 impl Preparation {
     /// After an outer error the objects count as staged, and after an inner one as installed.
-    fn run(&self, staging: &[PathBuf]) -> Result<PrepareResult, RpcError> {
+    fn run(&self, staging: &[Staging]) -> Result<PrepareResult, RpcError> {
         let store = &self.store;
         let replica = replica_dir::open_blocking(&store.layout, self.id)?;
         let identity = checked_identity(&replica, self.id, self.request.base_version)?;
         let ref_space = self.reserve_refs()?;
-        install::move_packs(store, self.id, staging)?;
+        install::move_packs(store, self.id, replica.format, staging)?;
         failpoint("push.objects-installed");
 
         let written = self.write(&replica, identity, ref_space);

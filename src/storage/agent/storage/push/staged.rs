@@ -1,8 +1,9 @@
-//! A push's objects in their staging directory, and how git receives them.
+//! A push's objects before they are installed, and how git receives them.
 
 use super::commands::{is_branch, new_object};
 use super::fsck::{strict_option, with_hint};
 use super::object_sizes::ObjectSizeCheck;
+use super::staging::Staging;
 use super::{limit_exceeded, rejected};
 use crate::pins::PackPin;
 use crate::replica_store::{OperationContext, ReplicaStore};
@@ -12,7 +13,7 @@ use crate::{disk, errors};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 use trued_git::pack::PackHeader;
@@ -30,8 +31,7 @@ const RECEIVE_BUFFER_SIZE: usize = 128 * 1024;
 #[derive(Debug)]
 pub struct StagedObjects {
     pub(super) repository: PathBuf,
-    /// The staging directory, or `None` if there are no objects or they are installed.
-    pub(super) objects: Option<PathBuf>,
+    pub(super) objects: Staging,
     pub(super) bytes: ByteSize,
     pub(super) checked: CheckedValues,
     pub(super) format: ObjectFormat,
@@ -49,7 +49,7 @@ pub struct StagedObjects {
 
 impl Drop for StagedObjects {
     fn drop(&mut self) {
-        if let Some(objects) = &self.objects {
+        if let Staging::Directory(objects) = &self.objects {
             // On failure, the directory is removed at the next startup.
             let _ = fs::remove_dir_all(objects);
         }
@@ -57,9 +57,8 @@ impl Drop for StagedObjects {
 }
 
 impl StagedObjects {
-    /// Returns the staging directory, or `None` if the push has no objects.
-    pub fn objects(&self) -> Option<&Path> {
-        self.objects.as_deref()
+    pub const fn objects(&self) -> &Staging {
+        &self.objects
     }
 
     /// Releases the pack pin so that a repack can finish while the push waits.
@@ -73,17 +72,21 @@ impl StagedObjects {
 
     /// Builds a git command that also sees the staged objects and writes new objects only to
     /// staging.
-    pub(super) fn git(&self, store: &ReplicaStore, arguments: &[&str]) -> GitCommand {
+    pub(super) async fn git(
+        &self,
+        store: &ReplicaStore,
+        arguments: &[&str],
+    ) -> Result<GitCommand, RpcError> {
         let arguments = arguments.iter().map(OsString::from).collect();
         let git = if self.is_trusted { &store.git } else { &store.client_git };
         let command = git.command(Some(&self.repository), arguments);
-        match &self.objects {
+        Ok(match self.objects.directory().await? {
             Some(objects) => command
                 .env("GIT_OBJECT_DIRECTORY", objects.clone().into())
                 .env("GIT_ALTERNATE_OBJECT_DIRECTORIES", self.repository.join("objects").into())
-                .env("GIT_QUARANTINE_PATH", objects.clone().into()),
+                .env("GIT_QUARANTINE_PATH", objects.into()),
             None => command,
-        }
+        })
     }
 
     /// Rejects the push if git failed because it reached the memory limit for clients.
@@ -117,8 +120,13 @@ impl StagedObjects {
             return Ok(IngestSizes::default());
         }
         let staged = match self.objects.clone() {
-            Some(objects) => disk::blocking(move || Ok(disk::usage(&objects))).await?,
-            None => ByteSize::ZERO,
+            Staging::Empty => ByteSize::ZERO,
+            Staging::Memory(held) => {
+                ByteSize::from_usize(held.new.pack.len() + held.new.index.len())
+            }
+            Staging::Directory(objects) => {
+                disk::blocking(move || Ok(disk::usage(&objects))).await?
+            }
         };
         Ok(IngestSizes { replica: self.replica_size, staged })
     }
@@ -140,7 +148,7 @@ impl StagedObjects {
         let Some(header) = header else { return Ok(0) };
 
         let packs = directory.join("pack");
-        self.objects = Some(directory.clone());
+        self.objects = Staging::Directory(directory.clone());
         disk::blocking(move || {
             // Git would trust a partial pack of the same name that the fast path failed to remove.
             disk::remove_tree(&directory)?;
@@ -157,7 +165,8 @@ impl StagedObjects {
         if !request.skip_fsck {
             arguments.push(&strict);
         }
-        let command = self.git(store, &arguments).with_noise(|line| line.starts_with("warning: "));
+        let command =
+            self.git(store, &arguments).await?.with_noise(|line| line.starts_with("warning: "));
         let mut git = command.spawn().map_err(|error| process_error(&error))?;
 
         let feed_result = tokio::select! {
@@ -193,7 +202,8 @@ impl StagedObjects {
     async fn fails_without_pack(&self, store: &ReplicaStore, work: &OperationContext) -> bool {
         const USAGE_EXIT_CODE: i32 = 129;
         const USAGE_TIMEOUT: Duration = Duration::from_secs(10);
-        let Ok(git) = self.git(store, &["index-pack", "-h"]).spawn() else { return false };
+        let Ok(usage) = self.git(store, &["index-pack", "-h"]).await else { return false };
+        let Ok(git) = usage.spawn() else { return false };
         let exit = git.finish(USAGE_TIMEOUT, &work.cancel).await;
         exit.is_ok_and(|exit| !exit.ok() && exit.code != Some(USAGE_EXIT_CODE))
     }
@@ -258,7 +268,7 @@ impl StagedObjects {
 
     /// Removes the staging directory of an empty pack.
     pub(super) async fn discard(&mut self) -> Result<(), RpcError> {
-        let Some(objects) = self.objects.take() else { return Ok(()) };
+        let Staging::Directory(objects) = std::mem::take(&mut self.objects) else { return Ok(()) };
         disk::blocking(move || disk::remove_tree(&objects)).await
     }
 }

@@ -1,7 +1,8 @@
 //! Tests for which pushes are staged without git, and for when their checks are repeated.
 
 use super::support::{ID, Origin, TestFileserver, git, operation_context};
-use crate::storage::{self, StagedObjects};
+use crate::storage::{self, StagedObjects, Staging};
+use crate::testing::pack_files;
 use std::fs;
 use trued_model::checksum::RefTarget;
 use trued_model::fleet::ObjectFormat::{self, Sha1, Sha256};
@@ -28,6 +29,16 @@ impl Fixture {
     fn pack(&self, new: &str, old: &str) -> Vec<u8> {
         let arguments = ["pack-objects", "-q", "--revs", "--thin", "--stdout"];
         git(&self.origin.path, &arguments, format!("{new}\n^{old}\n").as_bytes())
+    }
+
+    /// Moves `main` to `new`.
+    fn prepare_request(&self, new: &str) -> PrepareRequest {
+        let commands = vec![RefCommand {
+            name: RefName(b"refs/heads/main".to_vec()),
+            old: Some(RefTarget::Object(self.main.clone())),
+            new: Some(RefTarget::Object(new.to_owned())),
+        }];
+        PrepareRequest { base_version: 1, commands, ..PrepareRequest::default() }
     }
 
     /// Stages an update of one ref, and asserts whether that starts git.
@@ -63,11 +74,12 @@ async fn small_push_is_staged_without_git() {
         let (staged, result) = fixture.ingest(Some(&new), &pack, false).await;
         assert!(result.objects == 3 && result.rejected.is_empty(), "{result:?}");
 
-        let files = fs::read_dir(staged.objects().unwrap().join("pack")).unwrap();
+        assert!(fixture.fileserver.staging_is_empty(), "only git needs files");
+        let directory = staged.objects().directory().await.unwrap().unwrap();
+        let files = fs::read_dir(directory.join("pack")).unwrap();
         let files: Vec<_> = files.map(|file| file.unwrap().path()).collect();
         assert_eq!(files.len(), 2);
         for file in files {
-            assert!(fs::metadata(&file).unwrap().permissions().readonly());
             git(&fixture.origin.path, &["verify-pack", file.to_str().unwrap()], b"");
         }
         drop(staged);
@@ -172,7 +184,9 @@ async fn push_without_objects_needs_neither_git_nor_a_directory() {
     for (new, pack) in [(None, Vec::new()), (Some(parent.as_str()), empty)] {
         let (staged, result) = fixture.ingest(new, &pack, false).await;
         assert!(result.objects == 0 && result.rejected.is_empty(), "{result:?}");
-        assert!(staged.objects().is_none() && fixture.fileserver.staging_is_empty());
+        assert!(
+            matches!(staged.objects(), Staging::Empty) && fixture.fileserver.staging_is_empty()
+        );
     }
 }
 
@@ -242,4 +256,58 @@ async fn prepare_rejects_an_object_that_a_replaced_replica_lacks() {
     let error = prepared.unwrap_err();
     assert_eq!(error.code, RpcErrorCode::Rejected);
     assert!(error.message.contains("missing necessary objects"), "{error}");
+}
+
+#[tokio::test]
+async fn pack_in_memory_is_checked_again_after_objects_were_dropped() {
+    for is_parent_gone in [false, true] {
+        let fixture = Fixture::new(Sha1).await;
+        let store = &fixture.fileserver.store;
+        let replica = fixture.fileserver.path();
+        let parent = fixture.origin.commit("unreachable", Some(&fixture.main));
+        let stored = git(
+            &replica,
+            &["index-pack", "--stdin", "--fix-thin"],
+            &fixture.pack(&parent, &fixture.main),
+        );
+        let stem = String::from_utf8(stored).unwrap().trim().replace('\t', "-");
+        let new = fixture.origin.commit("child", Some(&parent));
+        let pack = fixture.pack(&new, &parent);
+        let (staged, _) = fixture.ingest(Some(&new), &pack, false).await;
+
+        for extension in ["idx", "pack"].iter().filter(|_| is_parent_gone) {
+            fs::remove_file(replica.join(format!("objects/pack/{stem}.{extension}"))).unwrap();
+        }
+        store.pins.delete(ID).await.unwrap().drops_objects();
+        let request = fixture.prepare_request(&new);
+        let cancel = operation_context().cancel;
+        let prepared = storage::prepare(store, ID, &mut [staged], 1, &request, &cancel).await;
+        let refusal = prepared.err().map(|error| error.code);
+        assert_eq!(refusal, is_parent_gone.then_some(RpcErrorCode::Rejected));
+        assert!(fixture.fileserver.staging_is_empty());
+    }
+}
+
+#[tokio::test]
+async fn files_of_an_interrupted_install_neither_block_a_push_nor_survive_a_repack() {
+    let fixture = Fixture::new(Sha1).await;
+    let store = &fixture.fileserver.store;
+    let replica = fixture.fileserver.path();
+    for name in ["0_pack", "0_idx", "1_pack"] {
+        fs::write(replica.join(format!("objects/pack/tmp_{name}.incoming")), "torn").unwrap();
+    }
+    let new = fixture.origin.commit("three", Some(&fixture.main));
+    let (staged, _) = fixture.ingest(Some(&new), &fixture.pack(&new, &fixture.main), false).await;
+    let request = fixture.prepare_request(&new);
+    let work = operation_context();
+    let prepared = storage::prepare(store, ID, &mut [staged], 1, &request, &work.cancel).await;
+    prepared.unwrap().0.unwrap().commit(store).await.unwrap();
+    git(&replica, &["fsck", "--strict"], b"");
+    for file in ["pack", "idx"].into_iter().flat_map(|kind| pack_files(&replica, kind)) {
+        assert!(fs::metadata(&file).unwrap().permissions().readonly());
+    }
+    storage::sanitize::remove_temporary(&replica).unwrap();
+    assert_eq!(pack_files(&replica, "incoming").len(), 1, "a push may be writing it");
+    storage::repack(store, ID, None, &work).await.unwrap();
+    assert_eq!(pack_files(&replica, "incoming").len(), 0);
 }

@@ -31,8 +31,10 @@ async fn commit_each(fixture: &PushFixture, epoch: i64, ingests: &[String], comm
 }
 
 #[tokio::test]
-async fn batch_commits_as_one_version() {
+async fn batch_commits_as_one_version_and_one_pack() {
     let fixture = PushFixture::new().await;
+    let packs = || crate::testing::pack_files(&fixture.layout().repository(ID), "pack").len();
+    let packs_before = packs();
     let (ingests, commands) = fixture.ready_batch(&REFS).await;
     let mut expected = fixture.listing().await;
     expected.apply(&commands);
@@ -42,6 +44,7 @@ async fn batch_commits_as_one_version() {
     assert!(done.committed && done.checksum == vote.after, "{done:?}");
     assert_eq!(fixture.listing().await, expected);
     assert_eq!(fixture.version().await, 2);
+    assert_eq!(packs(), packs_before + 1);
     assert_ended(&fixture, &ingests, &commands).await;
     let fixture = fixture.restart_without_scans().await;
     assert!(!fixture.agent.inventory().await.entries[0].changed);

@@ -235,7 +235,7 @@ async fn rejects_base_version_behind_replica() {
 async fn staged_objects_are_removed_on_request_and_at_startup() {
     let fixture = PushFixture::new().await;
     let first = fixture.tip();
-    let second = fixture.commit("second");
+    let second = fixture.commit_noise(ON_DISK_BYTES);
     let commands = [change("refs/heads/main", Some(&first), Some(&second))];
     let (ingest, _) = fixture.ready(&commands, fixture.pack(&second, &first, &[])).await;
     assert_eq!(std::fs::read_dir(fixture.layout().staging()).unwrap().count(), 1);
@@ -259,10 +259,7 @@ async fn disconnect_during_upload_leaves_nothing() {
     let fixture = PushFixture::new().await;
     let first = fixture.tip();
     // Git starts only once the pack is too large for the fast path.
-    let mut noise = vec![0; 2 * trued_pack::MAX_PUSH_BYTES];
-    blake3::Hasher::new().finalize_xof().fill(&mut noise);
-    std::fs::write(fixture.work.path().join("noise"), noise).unwrap();
-    let second = fixture.commit("second");
+    let second = fixture.commit_noise(2 * trued_pack::MAX_PUSH_BYTES);
     let pack = fixture.pack(&second, &first, &[]);
     let ingest = fixture.begin(&[change("refs/heads/main", Some(&first), Some(&second))]).await;
     let (more, blocks) = mpsc::channel::<std::io::Result<Vec<u8>>>(1);

@@ -333,16 +333,18 @@ fn started_processes<'a>(trace: &[&'a str]) -> Vec<&'a str> {
 
 /// Asserts that a batch was synced in order, and returns the position of the ref transaction's
 /// commit and of the write of the version.
-fn assert_sync_order(trace: &[&str], ingests: &[String], refs: &[&str]) -> (usize, usize) {
-    let installed = ingests.iter().flat_map(|ingest| {
-        ["pack", "idx"].map(|kind| {
-            let staging = format!("{ingest}-push/pack/");
-            let synced = find_after(trace, 0, &["fsync(", &staging, &format!(".{kind}>")]);
-            let target = format!(".{kind}\"");
-            find_after(trace, synced, &["rename", &staging, "7.git/objects/pack/", &target])
-        })
+fn assert_sync_order(trace: &[&str], refs: &[&str]) -> (usize, usize) {
+    let installed = ["pack", "idx"].map(|kind| {
+        let target = ["rename", "7.git/objects/pack/pack-", &format!(".{kind}\"")];
+        let renamed = find_after(trace, 0, &target);
+        let source = trace[renamed].split('"').nth(1).unwrap();
+        assert!(find_after(trace, 0, &["fsync(", &format!("{source}>")]) < renamed);
+        renamed
     });
-    let named = find_after(trace, installed.max().unwrap(), &["fsync(", "7.git/objects/pack>"]);
+    let renames = trace.iter().filter(|line| line.contains("rename") && line.contains("/pack-"));
+    assert_eq!(renames.count(), 2, "a batch installs one pack");
+    let named =
+        find_after(trace, installed[0].max(installed[1]), &["fsync(", "7.git/objects/pack>"]);
     let journal = RootLayout::new(Path::new("/")).epoch_journal(ID);
     let fenced = find_after(trace, 0, &["sync(", journal.to_str().unwrap()]);
     assert!(fenced < named, "the epoch must be on disk before the replica changes");
@@ -381,7 +383,7 @@ async fn commit_is_synced_before_response() {
     }
     let mut fixture = PushFixture::new().await;
     let first = fixture.tip();
-    let second = fixture.commit("second");
+    let second = fixture.commit_noise(ON_DISK_BYTES);
     let (traced_agent, trace) = restart_traced(&mut fixture).await;
     let to = |branch: &str| Some(RefTarget::Symbolic(format!("refs/heads/{branch}")));
     let commands = [
@@ -395,7 +397,7 @@ async fn commit_is_synced_before_response() {
     let text = finish_trace(traced_agent, &trace).await;
     // strace splits an interrupted call into two lines. Only the first has the arguments.
     let trace: Vec<&str> = text.lines().filter(|line| !line.contains("resumed>")).collect();
-    let (changed, version) = assert_sync_order(&trace, &[ingest], &["refs/heads/main"]);
+    let (changed, version) = assert_sync_order(&trace, &["refs/heads/main"]);
     let pointed = find_after(&trace, changed, &["rename", "HEAD.lock"]);
     assert!(find_after(&trace, 0, &["fsync(", "7.git/HEAD.lock>"]) < changed);
     assert!(find_after(&trace, pointed, &["fsync(", "7.git>"]) < version);
@@ -417,7 +419,7 @@ async fn batch_uses_one_transaction_and_is_synced_before_response() {
     assert!(done.committed && done.checksum == vote.after, "{done:?}");
     let text = finish_trace(traced_agent, &trace).await;
     let trace: Vec<&str> = text.lines().filter(|line| !line.contains("resumed>")).collect();
-    assert_sync_order(&trace, &ingests, &refs);
+    assert_sync_order(&trace, &refs);
     for file in ["journal/pushes/7.json>", "7.git/objects/pack>", "repositories/00/07/7.json>"] {
         let syncs = trace.iter().filter(|line| line.contains("sync(") && line.contains(file));
         assert_eq!(syncs.count(), 1, "{file}");
