@@ -28,7 +28,7 @@
 //! ROOT/journal/highest.json             highest epochs across all repositories
 //! ROOT/journal/highest-repository       highest repository ID ever stored
 //! ROOT/journal/spare                    space reserved for epochs on a full disk
-//! ROOT/journal/pushes/<id>.json         prepared push, until it is finished
+//! ROOT/journal/pushes/<id>.json         prepared push, until it is finished; a link to <id>.lock
 //! ROOT/journal/overwritten/<day>/       refs that resyncs overwrote
 //! ROOT/log/operations.jsonl             operation log; older files end in .1 to .3
 //! ROOT/ballast/                         space held back for deletions on a full disk

@@ -317,11 +317,16 @@ pub(super) struct RecoveryRecord {
 impl RecoveryRecord {
     /// Writes the record in place, without syncing it. The vote follows the sync, so a torn record
     /// belongs to a push that changed no ref. Blocks.
+    ///
+    /// The record borrows the inode of the replica's lock file, which has no data of its own. An
+    /// inode for each push, all from one directory, took a tenth of a busy fileserver's CPU time.
     fn create(&self, layout: &RootLayout, id: RepositoryId) -> Result<File, RpcError> {
         let text = serde_json::to_vec(self).map_err(|error| {
             RpcError::new(RpcErrorCode::Failed, format!("cannot encode the push record: {error}"))
         })?;
         let path = layout.prepared_push(id);
+        // If this fails, the record gets an inode of its own.
+        let _ = fs::hard_link(layout.lock(id), &path);
         let created = match File::create(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 disk::create_directories(&layout.prepared_pushes())?;
@@ -349,6 +354,8 @@ impl RecoveryRecord {
     /// has no effect. Blocks.
     pub(super) fn remove(layout: &RootLayout, id: RepositoryId) -> Result<(), RpcError> {
         let path = layout.prepared_push(id);
+        // On failure, the lock file keeps a block until the next push.
+        let _ = File::options().write(true).truncate(true).open(&path);
         match fs::remove_file(&path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
                 Err(disk::io_error("cannot remove", &path, &error))
