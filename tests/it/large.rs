@@ -15,7 +15,8 @@ const SETTINGS: &str = "[goals]\nschedule = \"0 0 0 1 1 *\"\n[router]\nanonymous
 /// Allowed memory growth per process, in MiB, for buffers and allocator overhead.
 const MAX_GROWTH_MIB: u64 = 48;
 
-/// Returns a process's peak RSS since the last reset, in MiB.
+/// Returns a process's peak RSS since the last reset, in MiB. It can fall a little, because the
+/// kernel records it lazily.
 fn peak(process: &Process) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{}/status", process.pid()))
         .expect("read process status");
@@ -54,7 +55,7 @@ fn large_push_and_clone_use_bounded_memory() {
         assert!(output.status.success(), "{}", output_text(&output));
         let took = started.elapsed();
         let growth: Vec<u64> =
-            all.iter().zip(before).map(|(one, before)| peak(one) - before).collect();
+            all.iter().zip(before).map(|(one, before)| peak(one).saturating_sub(before)).collect();
         println!(
             "{what} of {mebibytes} MiB took {took:.1?}; router and agent memory grew by \
              {growth:?} MiB"
@@ -84,7 +85,7 @@ fn large_import_uses_bounded_memory() {
     reset_peak(controller);
     let before = peak(controller);
     fleet.run_ok(&["repo", "import", large.to_str().expect("text")]);
-    let growth = peak(controller) - before;
+    let growth = peak(controller).saturating_sub(before);
     assert!(growth < MAX_GROWTH_MIB, "the controller grew by {growth} MiB");
     // The command gets neither credentials nor a database.
     assert_eq!(fleet.json(&["inventory", "verify"])["compared"], 4);
