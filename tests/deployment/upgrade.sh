@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Follows docs/how-to/upgrade.md under pushes and clones, none of which may fail. The fleet has
-# PostgreSQL, a controller, a worker, three agents, and two routers behind HAProxy.
+# PostgreSQL, a controller, a worker, three agents, and two routers behind HAProxy. It is then rolled
+# back, and must replace a lost fileserver.
 #
 # It upgrades from TRUED_TEST_OLDER to TRUED_TEST_PROGRAM. Without the former, the latter must be a
 # debug build. It then also stands for the next release, with another version and upgrade.sql as one
@@ -12,6 +13,8 @@ postgres_programs=$(printf '%s\n' /usr/lib/postgresql/*/bin | sort -V | tail -n 
 PATH=$PATH:$postgres_programs
 need initdb pg_ctl haproxy curl jq
 for name in "${!TRUED_@}"; do [[ $name == TRUED_TEST_* ]] || unset "$name"; done
+# shellcheck source=tests/deployment/upgrade/contents.sh
+. "$repository/tests/deployment/upgrade/contents.sh"
 
 next_version=""
 old=("${TRUED_TEST_OLDER:-$trued}")
@@ -24,8 +27,8 @@ fi
 
 agents=(fs-1 fs-2 fs-3)
 declare -A port probe pid
-for name in postgres api join balancer rt-1 rt-2 "${agents[@]}"; do port[$name]=$(free_port); done
-for name in ctl-1 wrk-1 rt-1 rt-2 "${agents[@]}"; do probe[$name]=$(free_port); done
+for name in postgres api join balancer rt-1 rt-2 "${agents[@]}" fs-4; do port[$name]=$(free_port); done
+for name in ctl-1 wrk-1 rt-1 rt-2 "${agents[@]}" fs-4; do probe[$name]=$(free_port); done
 export TRUED_URL=http://127.0.0.1:${port[api]}
 
 show_logs() { tail -n 25 "$work"/*.log; }
@@ -121,6 +124,21 @@ status_is() {
     jq --exit-status --arg next "$next_version" "$1" "$work/status.json"
 }
 
+# Usage: restart_agents PROGRAM...
+restart_agents() {
+    local name
+    for name in "${agents[@]}"; do
+        wait_until "$name may stop" "$@" fileserver ok-to-stop "$name"
+        restart "$name" "$@"
+        "$@" fileserver ok-to-stop "$name" --release >/dev/null
+    done
+}
+
+is_fully_replicated() {
+    "${old[@]}" sql -o json "SELECT count(*) FROM repository_redundancy WHERE healthy_count < 3" \
+        | jq --exit-status '.rows == [[0]]'
+}
+
 # --- the clients --------------------------------------------------------------------
 
 start_cloner() {
@@ -138,6 +156,12 @@ start_cloner() {
         sleep 0.2
     done 2>"$work/cloner.log" &
     cloner=$!
+}
+
+# Prints the status and the body of a search at rt-1, a call that agents of 0.1 lack.
+search() {
+    curl --silent --noproxy '*' --write-out ' %{http_code}' --user "ann:$(<"$work/git-token")" \
+        "http://127.0.0.1:${port[rt-1]}/api/v3/repos/team/site/grep?pattern=filter"
 }
 
 has_cloned() { [ "$(wc -l <"$work/clones")" -ge "$1" ]; }
@@ -164,6 +188,8 @@ cat >"$work/trued.toml" <<END
 url = "postgres://trued@127.0.0.1:${port[postgres]}/postgres"
 [join]
 listen = "127.0.0.1:${port[join]}"
+[router]
+url = "http://127.0.0.1:${port[balancer]}"
 END
 "${old[@]}" init --config "$work/trued.toml" --name ctl-1 --credentials "$work/ctl-1.json" \
     >"$work/tokens" 2>"$work/init.log"
@@ -178,7 +204,10 @@ for name in rt-1 rt-2; do
     wait_until "$name serves the repository" git ls-remote "${url/:${port[balancer]}/:${port[$name]}}"
     wait_until "HAProxy uses $name" is_balanced_to "$name"
 done
-wait_until "every replica is in sync" status_is '.repositories.healthy == 1'
+apply_policy "${old[@]}"
+export TRUED_RECOVERY__KEY_FILE=$work/recovery.key
+add_contents "127.0.0.1:${port[balancer]}" "${old[@]}"
+wait_until "the fleet is healthy" is_healthy "${old[@]}"
 start_pusher "$url"
 wait_for_pushes 1
 start_cloner
@@ -200,19 +229,35 @@ for name in ctl-1 wrk-1 rt-1; do restart "$name" "${new[@]}"; done
 [ -z "$next_version" ] || wait_until "the status shows the skew" status_is \
     'any(.notes[]; startswith("version skew") and endswith($next + " on ctl-1, rt-1, wrk-1"))'
 
+[[ $(search) =~ \ (200|422)$ ]] || fail "old agents do not refuse a new call cleanly: $(search)"
+
 say "upgrading the agents and the other router"
-for name in "${agents[@]}"; do
-    wait_until "$name may stop" "${new[@]}" fileserver ok-to-stop "$name"
-    restart "$name" "${new[@]}"
-    "${new[@]}" fileserver ok-to-stop "$name" --release >/dev/null
-done
+restart_agents "${new[@]}"
 restart rt-2 "${new[@]}"
 wait_until "the status shows no skew" status_is 'all(.notes[]; startswith("version skew") | not)'
+[[ $(search) == *.gitattributes*\ 200 ]] || fail "the search failed: $(search)"
+assert_contents_kept restored/new "${new[@]}"
+wait_until "the fleet is healthy" is_healthy "${new[@]}"
+
+say "rolling back"
+for name in ctl-1 wrk-1 rt-1 rt-2; do restart "$name" "${old[@]}"; done
+restart_agents "${old[@]}"
+version=$("${old[@]}" --version | cut -d ' ' -f 2)
+"${new[@]}" migrate --config "$work/trued.toml" --builtins-of "$version" >>"$work/migrate.log" 2>&1
+wait_until "the fleet is healthy" is_healthy "${old[@]}"
+assert_contents_kept restored/old "${old[@]}"
+
+say "losing a fileserver"
+start fs-4 "${old[@]}"
+kill -KILL "${pid[fs-3]}"
+wait_until "fs-3 is declared lost" "${old[@]}" fileserver lost fs-3 --yes --reason test
+wait_until "its replicas are replaced" is_fully_replicated
+git --git-dir "$work"/fs-4/repositories/*/*/"$("${old[@]}" repo show demo -o json | jq .id).git" fsck --no-progress
+wait_until "the fleet is healthy" is_healthy "${old[@]}"
 
 touch "$work/stop-cloner"
 wait "$cloner" || fail "the cloner exited early"
 stop_pusher
 assert_no_operation_failed
 assert_no_push_lost "$url"
-wait_until "every replica is in sync" status_is '.repositories.healthy == 1'
 say "pushes: $(acknowledged_pushes), clones: $(wc -l <"$work/clones"), failed: 0, lost: 0"

@@ -73,6 +73,12 @@ fn rolling_upgrade_fails_no_operation() {
 
 #[test]
 #[ignore = "runs with --full"]
+fn local_upgrade_loses_nothing() {
+    run_script("upgrade-local");
+}
+
+#[test]
+#[ignore = "runs with --full"]
 fn workflows_are_valid() {
     run_script("workflows");
 }
