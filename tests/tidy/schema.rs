@@ -1,6 +1,7 @@
-//! Generates `views.md` and `schema.md` in `docs/reference` from the published relations and the
-//! migrations' comments. A test in `trued-db` compares the columns with both engines.
+//! Generates `views.md`, `views.sql` and `schema.md` in `docs/reference` from the published
+//! relations and the migrations. A test in `trued-db` compares the columns with both engines.
 
+use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use crate::files::list;
@@ -102,6 +103,43 @@ fn view_reference_is_current() {
         writeln!(text, "{}", describe(&sql, relation.name).trim()).unwrap();
     }
     assert_current("views.md", &text);
+}
+
+/// Returns the name and the text of each view that a file defines, with its `--` comment.
+fn view_definitions(sql: &str) -> Vec<(&str, String)> {
+    let mut views = Vec::new();
+    let mut comment = String::new();
+    let mut lines = sql.split_inclusive('\n');
+    while let Some(line) = lines.next() {
+        let start = ["CREATE VIEW ", "CREATE OR REPLACE VIEW "];
+        if let Some(rest) = start.iter().find_map(|start| line.strip_prefix(start)) {
+            let mut text = format!("{comment}CREATE VIEW {rest}");
+            while !text.ends_with(";\n") {
+                text.push_str(lines.next().unwrap());
+            }
+            views.push((rest.split(' ').next().unwrap(), text));
+        }
+        if line.starts_with("-- ") {
+            comment.push_str(line);
+        } else if !line.starts_with("--") {
+            comment.clear();
+        }
+    }
+    views
+}
+
+#[test]
+fn view_sql_reference_is_current() {
+    let mut files = list(&["migrations"], ".sql");
+    files.sort_by(|a, b| a.path.cmp(&b.path));
+    let mut latest = BTreeMap::new();
+    for file in &files {
+        let engine = ["postgres.sql", "sqlite.sql"].into_iter().find(|it| file.path.ends_with(it));
+        for (name, text) in view_definitions(&file.text) {
+            latest.insert((name, engine), format!("\n-- From {}.\n{text}", file.path));
+        }
+    }
+    assert_current("views.sql", &latest.into_values().collect::<String>());
 }
 
 #[test]
