@@ -138,6 +138,12 @@ fn deployment_guide_reaches_an_authenticated_push() {
                 shell.variables.insert(name.to_owned(), token.to_owned());
             }
             assert_eq!(shell.run(&line), Ok(String::new()), "a second run prints no tokens");
+        } else if line.contains("trued migrate ") {
+            // The URL of the tests names a superuser, with its password.
+            let (_, command) = line.split_once(' ').expect("no password file");
+            let (command, _) = command.split_once('\'').expect("no URL");
+            let printed = shell.run(&format!("{command} '{}'", database.url)).expect("migrate");
+            assert!(printed.contains("can read only the published tables"), "{printed}");
         } else if line.contains(" --kind git ") {
             let token = shell.run(&line).expect("create Git token");
             shell.variables.insert("GIT_TOKEN".to_owned(), token);
@@ -149,7 +155,7 @@ fn deployment_guide_reaches_an_authenticated_push() {
         }
     }
     assert_eq!(processes.len(), 6);
-    assert!(other_commands <= 4, "{other_commands} commands besides the processes");
+    assert!(other_commands <= 5, "{other_commands} commands besides the processes");
 
     shell.run("git clone http://alice:$GIT_TOKEN@rt-1:7070/demo.git -b main copy").expect("clone");
     assert_eq!(shell.run("git -C copy rev-parse HEAD"), shell.run("git rev-parse HEAD"));
