@@ -7,8 +7,9 @@ use std::path::{Path, PathBuf};
 use trued_db::testing::postgres_server;
 use trued_testkit::engine::{TestDatabase, psql};
 use trued_testkit::fleet::TestFleet;
-use trued_testkit::git::{git, git_client_ok};
+use trued_testkit::git::{git, git_client_ok, output_text};
 use trued_testkit::markdown;
+use trued_testkit::process::Process;
 use trued_testkit::source::small;
 use trued_testkit::up::check_healthy;
 use trued_testkit::{secs, wait_until};
@@ -98,6 +99,28 @@ impl Drill {
         });
     }
 
+    fn lose_disks(&mut self) {
+        self.back_up_all();
+        self.fleet.agents.iter_mut().for_each(Process::kill);
+        for number in 1..=3 {
+            let root = self.fleet.directory.join(format!("fs-{number}"));
+            fs::rename(&root, root.with_extension("lost")).unwrap();
+            self.fleet.restart_agent(number);
+            let accept = ["fileserver", "accept-empty", &format!("fs-{number}"), "--dry-run"];
+            wait_until("the empty disk is noticed", secs(60), || {
+                let output = self.fleet.run(&accept);
+                if output.status.success() { Ok(()) } else { Err(output_text(&output)) }
+            });
+        }
+    }
+
+    fn back_up_all(&self) {
+        for name in [SITE, COPY] {
+            self.fleet.run_ok(&["backup", "now", name]);
+            self.wait_for_backup(name);
+        }
+    }
+
     /// Stops all but the agents, follows `section` on an empty database, and starts them again.
     fn replace_database(&mut self, empty: &TestDatabase, section: &str) {
         wait_until("the replicas have their records", secs(120), || {
@@ -138,13 +161,17 @@ fn guides_back_up_a_fleet_and_recover_it_from_each_loss() {
                 drill.lose_replicas();
                 drill.follow(section);
             }
+            "Recover from the loss of every disk" => {
+                drill.lose_disks();
+                for name in ["fs-1", "fs-2", "fs-3"] {
+                    drill.follow(&section.replace("fs-1", name));
+                }
+                drill.wait_until_healthy(COPY);
+            }
             "Restore the database" => drill.replace_database(&restored, section),
             "Rebuild the database without a backup" => drill.replace_database(&rebuilt, section),
             "Restore a fleet" => {
-                for name in [SITE, COPY] {
-                    drill.fleet.run_ok(&["backup", "now", name]);
-                    drill.wait_for_backup(name);
-                }
+                drill.back_up_all();
                 drill.fleet = start_fleet(&root.join("new"), &last, &drill.store);
                 drill.follow(section);
                 drill.wait_until_healthy(COPY);
