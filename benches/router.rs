@@ -4,7 +4,7 @@
 //! Run with `cargo bench --bench router [-- MEGABYTES ROUNDS]` (defaults 500 and 9). Requires
 //! `nginx` and `fcgiwrap`. A push through the router writes three replicas, so its baseline is
 //! three concurrent pushes to separate repositories on the same disk. Prints medians and their
-//! ratios. Reference results are in `docs/explanation/performance.md`.
+//! ratios.
 
 use anyhow::{Context as _, ensure};
 use std::fmt::Write as _;

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 RESULTS, DOCS = map(Path, sys.argv[1:])
+README_REPLICAS = 100_000
 
 
 def load(step):
@@ -191,6 +192,11 @@ def git_operation(label, scenario, unit=" ms"):
     return Comparison(label, values, pushes.pair(f"{scenario}: server CPU*"), unit)
 
 
+def capacity_on_postgres(scenario):
+    trued, stock = Figures("pushes-postgres").pair(f"{scenario}: *pushes/s")
+    return f"{number(trued)} pushes a second ({ratio(trued / stock)})"
+
+
 def file_read(label, name):
     return Comparison(label, content.pair(f"{name}, median*"), content.pair(f"{name}, server CPU*"))
 
@@ -262,6 +268,10 @@ with a local `git cat-file`, and copies with `git clone --mirror`. The CPU time 
 PostgreSQL. Each push has three objects. Packs above 1 MiB or 1,000 objects cost more, because every
 replica runs `git index-pack`.
 
+Git clients use most of the cores, so *capacity* is measured with 64 writers that send prepared
+requests for 30 s, each to its own branch. With PostgreSQL on the same cores, one repository takes
+{capacity_on_postgres("sustained")}, and 64 take {capacity_on_postgres("sustained-spread")}.
+
 ## Commits, branch rules and forks
 
 {comparison_table("Within trued", features)}
@@ -320,17 +330,50 @@ PostgreSQL, and from {dispatch_cost("dispatch-sqlite")} on SQLite.
 A repository with three replicas uses {number(load("goals-5-bytes") / 5e6)} bytes in PostgreSQL. \
 The expected scaling limit is the
 single database that every push writes to.
-
-## Slow results from earlier commits
-
-The script does not repeat these measurements:
-
-- The router added up to 2.5 ms to `git ls-remote` (`cargo bench --bench router`), and mutual TLS
-  another 0.7 ms.
-- With 38 million repositories, a rack outage took up to 154 s to evaluate and delayed other placement
-  goals. On a cold database cache, two goals exceeded their 30 s timeout.
-- On busy machines, that fleet's first repair took 25 s, and the p99 of dispatch reached 2.2 s.
 """
 
+
+def update_readme():
+    """Replaces the lines between the README's two markers."""
+    columns = {
+        "Small push": "Small push",
+        "Pushes a second, one repository": "Capacity, one repository",
+        "The same, 64 repositories": "Capacity, 64 repositories",
+        "Small fetch": "Small fetch",
+        "Uncached clone": "Uncached clone, 10 MB",
+    }
+    rows = {row.label: row for row in against_stock}
+
+    def cell(row):
+        rate = f" ({number(row.values[0])})" if row.unit == "/s" else ""
+        return f"{row.speed():.2f}×{rate}"
+
+    def minutes(traffic):
+        return number(README_REPLICAS / small.value(f"loss: copies/s beside {traffic}") / 60)
+
+    def goal_round(millions):
+        return number(load(f"goals-{millions}")["total"]["cpu_ms"] / 1000)
+
+    text = f"""\
+At the measured rates, replacing a fileserver with {README_REPLICAS:,} small replicas takes \
+{minutes("light traffic")} minutes under
+light traffic, and {minutes("saturating traffic")} while pushes saturate the machine. \
+A round of all goals takes {goal_round(5)} s of CPU
+time with five million synthetic repositories.
+
+[Speed](docs/explanation/performance.md) of three durable replicas, relative to one stock
+`git http-backend` on the same {machine["cores"]} cores. Higher is better:
+
+{table(list(columns), [[cell(rows[label]) for label in columns.values()]])}
+"""
+    readme = DOCS.parent / "README.md"
+    before, start, rest = readme.read_text("utf-8").partition("<!-- script/benchmark -->\n")
+    _, end, after = rest.partition("\n<!-- /script/benchmark -->")
+    if not end:
+        sys.exit(f"{readme} lacks the markers around its figures")
+    readme.write_text(before + start + text + end + after, encoding="utf-8")
+
+
+update_readme()
 (DOCS / "images/performance.svg").write_text(chart(against_stock), encoding="utf-8")
 (DOCS / "explanation/performance.md").write_text(page, encoding="utf-8")
