@@ -112,12 +112,13 @@ settings_section! {
         hide_refs: HiddenRefs = HiddenRefs::default(),
 
         /// Whether anonymous clients may read every repository. `trued up` allows it on loopback
-        /// unless this is set.
+        /// unless this or `authorizer` is set.
         #[format(boolean())]
         anonymous_reads: bool = false,
 
         /// Whether anonymous clients may read and push to every repository. Intended for
-        /// single-user machines. `trued up` allows it on loopback unless this is set.
+        /// single-user machines. `trued up` allows it on loopback unless this or `authorizer` is
+        /// set.
         #[format(boolean())]
         anonymous_writes: bool = false,
 
