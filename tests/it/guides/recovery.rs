@@ -100,7 +100,7 @@ impl Drill {
     }
 
     fn lose_disks(&mut self) {
-        self.back_up_all();
+        self.back_up(SITE);
         self.fleet.agents.iter_mut().for_each(Process::kill);
         for number in 1..=3 {
             let root = self.fleet.directory.join(format!("fs-{number}"));
@@ -114,11 +114,9 @@ impl Drill {
         }
     }
 
-    fn back_up_all(&self) {
-        for name in [SITE, COPY] {
-            self.fleet.run_ok(&["backup", "now", name]);
-            self.wait_for_backup(name);
-        }
+    fn back_up(&self, name: &str) {
+        self.fleet.run_ok(&["backup", "now", name]);
+        self.wait_for_backup(name);
     }
 
     /// Stops all but the agents, follows `section` on an empty database, and starts them again.
@@ -166,12 +164,14 @@ fn guides_back_up_a_fleet_and_recover_it_from_each_loss() {
                 for name in ["fs-1", "fs-2", "fs-3"] {
                     drill.follow(&section.replace("fs-1", name));
                 }
-                drill.wait_until_healthy(COPY);
+                drill.wait_until_healthy(SITE);
+                drill.follow(markdown::section(BACKUP, "Back up the database\n"));
             }
             "Restore the database" => drill.replace_database(&restored, section),
             "Rebuild the database without a backup" => drill.replace_database(&rebuilt, section),
             "Restore a fleet" => {
-                drill.back_up_all();
+                drill.back_up(SITE);
+                drill.back_up(COPY);
                 drill.fleet = start_fleet(&root.join("new"), &last, &drill.store);
                 drill.follow(section);
                 drill.wait_until_healthy(COPY);
