@@ -63,10 +63,13 @@ async fn restore(global: &GlobalArgs, db: &Database, version: &str) -> anyhow::R
         )
     })?;
     db.close().await;
-    // Other warnings would be about how this version reads the files.
+    // Only the earlier version can tell whether it accepts the operator's files.
     let message = match update.revision {
         Some(revision) => {
-            format!("stored the built-in goals and repairs of {version} as revision {revision}")
+            format!(
+                "stored the built-in goals and repairs of {version} as revision {revision}; \
+                 `trued status` reports any file of yours that it cannot run"
+            )
         }
         None => update.warnings.into_iter().next().unwrap_or_else(|| "nothing changed".to_owned()),
     };
