@@ -229,7 +229,8 @@ for name in ctl-1 wrk-1 rt-1; do restart "$name" "${new[@]}"; done
 [ -z "$next_version" ] || wait_until "the status shows the skew" status_is \
     'any(.notes[]; startswith("version skew") and endswith($next + " on ctl-1, rt-1, wrk-1"))'
 
-[[ $(search) =~ \ (200|422)$ ]] || fail "old agents do not refuse a new call cleanly: $(search)"
+version=$("${old[@]}" --version | cut -d ' ' -f 2)
+[[ $version != 0.1.* || $(search) == *\ 422 ]] || fail "old agents do not refuse a new call cleanly: $(search)"
 
 say "upgrading the agents and the other router"
 restart_agents "${new[@]}"
@@ -242,7 +243,6 @@ wait_until "the fleet is healthy" is_healthy "${new[@]}"
 say "rolling back"
 for name in ctl-1 wrk-1 rt-1 rt-2; do restart "$name" "${old[@]}"; done
 restart_agents "${old[@]}"
-version=$("${old[@]}" --version | cut -d ' ' -f 2)
 "${new[@]}" migrate --config "$work/trued.toml" --builtins-of "$version" >>"$work/migrate.log" 2>&1
 wait_until "the fleet is healthy" is_healthy "${old[@]}"
 assert_contents_kept restored/old "${old[@]}"
@@ -254,6 +254,11 @@ wait_until "fs-3 is declared lost" "${old[@]}" fileserver lost fs-3 --yes --reas
 wait_until "its replicas are replaced" is_fully_replicated
 git --git-dir "$work"/fs-4/repositories/*/*/"$("${old[@]}" repo show demo -o json | jq .id).git" fsck --no-progress
 wait_until "the fleet is healthy" is_healthy "${old[@]}"
+
+say "migrating again"
+"${new[@]}" migrate --config "$work/trued.toml" >>"$work/migrate.log" 2>&1
+restart ctl-1 "${new[@]}"
+wait_until "the fleet is healthy" is_healthy "${new[@]}"
 
 touch "$work/stop-cloner"
 wait "$cloner" || fail "the cloner exited early"

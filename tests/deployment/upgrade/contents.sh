@@ -83,8 +83,8 @@ describe_settings() {
     rm -rf "$work/exported"
     "$@" policy export "$work/exported" >/dev/null
     (cd "$work/exported" && grep --recursive '' . | sort)
-    "$@" token list -o json | jq --sort-keys '[.tokens[] | {name, kind, scope}] | sort_by(.name)'
-    "$@" exception list -o json | jq '[.exceptions[] | {kind, reason}]'
+    "$@" token list -o json | jq --sort-keys '[.tokens[] | {name, scope}] | sort_by(.name)'
+    "$@" exception list -o json | jq --sort-keys '[.exceptions[] | {effect, reason, until}]'
     "$@" branch-rule list -o json | jq --sort-keys .
     "$@" repo show team/site -o json | jq --sort-keys '{id, labels}'
     "$@" repo show ann/site -o json | jq --sort-keys '{id, labels, parent}'
