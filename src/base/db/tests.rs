@@ -42,6 +42,7 @@ mod join_tokens;
 mod key_rotation;
 mod lfs;
 mod migrating;
+mod misdated;
 mod operator_actions;
 mod pauses;
 mod policy;

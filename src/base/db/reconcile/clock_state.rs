@@ -16,10 +16,10 @@ const MAX_ERROR: Duration = Duration::from_hours(100 * 365 * 24);
 /// Columns of one table that hold times.
 #[derive(Debug, Clone, Copy)]
 pub struct TimeColumns {
-    table: &'static str,
+    pub(crate) table: &'static str,
     /// The first column of an index, or `0` for a small table.
     key: &'static str,
-    columns: &'static [&'static str],
+    pub(crate) columns: &'static [&'static str],
 }
 
 const fn times(
@@ -54,16 +54,33 @@ const AGES: &[TimeColumns] = &[
     times("fileservers", "0", &["health_since", "empty_since"]),
 ];
 
-/// Times after which work is due again. Too early a time only repeats that work.
-const LAST_RUNS: &[TimeColumns] = &[
+/// Times of other events. In the future, they would delay work or keep a report current. Too early
+/// a time only repeats that work or ends that report.
+const EVENTS: &[TimeColumns] = &[
+    times("components", "0", &["created_at", "started_at", "seen_at", "revoked_at"]),
+    times("components", "0", &["saturated_at", "failing_at", "key_error_at"]),
+    times("components", "0", &["certificate_seen_at"]),
+    times("fileservers", "0", &["seen_at", "root_changed_at", "lost_at"]),
+    times("fileservers", "0", &["drain_since", "drain_moved_at"]),
+    times("observations", "0", &["at"]),
+    times("goal_states", "0", &["changed_at", "evaluated_at", "finished_at"]),
+    times("goals_role", "0", &["checked_at"]),
+    times("circuit_breakers", "0", &["since", "approved_at"]),
+    times("exceptions", "0", &["since"]),
+    times("findings", "id", &["repaired_at", "retried_at"]),
+    times("attempts", "id", &["queued_at", "started_at"]),
+    times("adoptions", "repository_id", &["requested_at"]),
+    times("replicas_ahead", "repository_id", &["since"]),
+    times("mirror_lookups", "0", &["requested_at", "answered_at"]),
     times("mirrors", "repository_id", &["due_at", "pulled_at", "lfs_retry_at", "created_at"]),
+    times("mirrors", "repository_id", &["requested_at", "awaited_since"]),
     times("fleet_settings", "0", &["backup_store_since", "lfs_suspect_since"]),
     times("attempt_history", "id", &["queued_at", "started_at", "finished_at"]),
     times("finding_history", "id", &["opened_at", "closed_at"]),
     times("evaluations", "id", &["started_at"]),
     times("imports", "id", &["active_at", "created_at"]),
     times("backup_chains", "id", &["verified_at"]),
-    times("repositories", "id", &["lfs_verified_at"]),
+    times("repositories", "id", &["lfs_verified_at", "factor_set_at"]),
     times("replicas", "repository_id", &["verified_at", "scrubbed_at", "repacked_at"]),
     times("lfs_objects", "repository_id", &["checked_at"]),
 ];
@@ -142,7 +159,7 @@ pub async fn has_future_work(db: &Database) -> Result<bool> {
 /// Returns the columns that `misdated` affects.
 pub fn affected(misdated: Misdated) -> Vec<TimeColumns> {
     match misdated {
-        Misdated::Future { .. } => [SCHEDULES, LAST_RUNS, AGES].concat(),
+        Misdated::Future { .. } => [SCHEDULES, EVENTS, AGES].concat(),
         Misdated::Past { .. } => AGES.to_vec(),
     }
 }

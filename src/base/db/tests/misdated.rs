@@ -1,0 +1,82 @@
+//! Tests that no time which a wrong clock has recorded stays in the future.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use trued_model::clock_state::Misdated;
+
+use super::{component, execute, on_each_engine};
+use crate::access::component_status::request_failures;
+use crate::access::components;
+use crate::reconcile::clock_state::{affected, correct_page};
+use crate::scratch::ScratchDatabase;
+
+/// The time columns that a correction leaves alone.
+const UNCORRECTED: &[&str] = &[
+    // They decide nothing, and stay as they were recorded.
+    "audit_log.at",
+    "fleet.created_at",
+    "revisions.at",
+    "ssh_keys.created_at",
+    "ssh_keys.used_at",
+    "tokens.created_at",
+    "tokens.used_at",
+    // They only delay the deletion of an unused row.
+    "restrictions.used_at",
+    "tokens.revoked_at",
+    // Expiries belong in the future.
+    "attempts.lease_until",
+    "components.certificate_expires_at",
+    "exceptions.until",
+    "leases.until",
+    "maintenance_leases.until",
+    "pushes.lease_until",
+    "repositories.next_router_until",
+    "repositories.write_barrier_until",
+    "repositories.write_lock_until",
+    "route_leases.expires_at",
+    "sessions.expires_at",
+    "ssh_keys.expires_at",
+    "tokens.expires_at",
+    // Replicas and backups have a copy, which must stay equal.
+    "prune_requests.requested_at",
+    // The start of a day, which only labels a figure.
+    "owners.grown_since",
+];
+
+#[tokio::test]
+async fn every_time_column_is_corrected_or_exempt() {
+    let scratch = ScratchDatabase::sqlite().await.unwrap();
+    let db = scratch.database();
+    let sql = r"
+        SELECT t.name || '.' || c.name
+          FROM sqlite_schema t, pragma_table_info(t.name) c
+         WHERE t.type = 'table'";
+    let columns: Vec<String> = db.read(sql).scalars().await.unwrap();
+    let is_time =
+        |name: &String| matches!(name.rsplit(['.', '_']).next(), Some("at" | "since" | "until"));
+    let mut times: BTreeSet<_> = columns.into_iter().filter(is_time).collect();
+    for table in affected(Misdated::Future { from: db.now().await.unwrap() }) {
+        for column in table.columns {
+            times.remove(&format!("{}.{column}", table.table));
+        }
+    }
+    assert_eq!(times, UNCORRECTED.iter().map(ToString::to_string).collect());
+}
+
+on_each_engine! {
+    async fn a_failure_that_was_reported_in_the_future_ages(db) {
+        components::add(db, &component("rt-1", 1)).await.unwrap();
+        request_failures::record(db, "rt-1", "git hangs").await.unwrap();
+        execute(db, "UPDATE components SET failing_at = failing_at + 3600000").await;
+
+        let now = db.now().await.unwrap();
+        let future = Misdated::Future { from: now };
+        for columns in affected(future) {
+            correct_page(db, columns, future, now, -1).await.unwrap();
+        }
+        let earlier = now - Duration::from_secs(1);
+        assert_eq!(request_failures::since(db, earlier).await.unwrap(), ["rt-1: git hangs"]);
+        assert!(request_failures::since(db, now).await.unwrap().is_empty());
+    }
+}
