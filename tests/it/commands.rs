@@ -58,6 +58,7 @@ const COMMANDS: &[(&str, &str, i32)] = &[
     ("mirror add", "upstream-copy http://127.0.0.1:1/a.git --object-format sha1", 0),
     ("mirror set", "upstream-copy --pull-interval 1h --ref-pattern refs/heads/*", 0),
     ("mirror set", "upstream-copy --ref-pattern main", 2),
+    ("mirror accept", "upstream-copy --reason x", 0),
     ("mirror sync", "upstream-copy", 0),
     ("mirror list", "", 0),
     ("mirror show", "upstream-copy", 0),
