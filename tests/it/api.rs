@@ -17,6 +17,13 @@ const CHECKS: &str = "not_a_server_error,status_code_conformance,content_type_co
     response_headers_conformance,response_schema_conformance,ignored_auth,unsupported_method";
 
 /// Runs Schemathesis on every route with valid and invalid input.
+/// The fuzzer registers fileservers that have no agent, and these operations ask every agent.
+const EXPECTED_OUTAGES: &str = r#"
+[[operations]]
+include-path-regex = "/inventory/"
+checks.not_a_server_error.expected-statuses = ["2xx", "4xx", "503"]
+"#;
+
 #[test]
 #[ignore = "runs with --full"]
 fn responses_conform_to_openapi_schema() {
@@ -30,6 +37,7 @@ fn responses_conform_to_openapi_schema() {
     let database = up.database_url();
     let token =
         up.run_ok(&["token", "create", "tester", "--role", "admin", "--database-url", &database]);
+    std::fs::write(dir.path().join("schemathesis.toml"), EXPECTED_OUTAGES).expect("written");
     let output = Command::new("schemathesis")
         .current_dir(dir.path())
         .args(["run", &format!("{}/api/openapi.json", up.url())])
