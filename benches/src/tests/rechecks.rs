@@ -74,6 +74,7 @@ async fn batched_recheck_matches_evaluation_for_builtin_goals() {
             let ids = (1..=12).map(RepositoryId);
             let subjects: Vec<_> = match goal.subject {
                 SubjectKind::Repository => ids.map(Subject::Repository).collect(),
+                SubjectKind::Key => ids.map(|id| key(&id.to_string())).collect(),
                 _ => ids
                     .flat_map(|id| [2, 3].map(|on| Subject::Replica(id, FileserverId(on))))
                     .collect(),
