@@ -14,7 +14,14 @@ FRESH = ["--max-staleness", "0s"]
 
 
 def mirror_acme(forge, *options):
-    trued("mirror", "add", "acme/*", f"{forge.url}/acme", "--source-token-file", "token", *options)
+    add = ["mirror", "add", "acme/*", f"{forge.url}/acme", "--source-token-file", "token", *options]
+
+    def is_added():
+        result = trued(*add, check=False)
+        assert result.returncode == 0 or "anonymous reads" in result.stderr, result
+        return result.returncode == 0
+
+    wait_until("the new router has said that it refuses anonymous reads", is_added)
 
 
 def tip(name, token=None, ref="main"):
