@@ -31,6 +31,8 @@ use input::Input;
 pub(super) const FAILURE_STATUS: u32 = 128;
 /// Maximum number of protocol 2 commands, or of forwarded negotiation rounds, in one session.
 const MAX_ROUNDS: usize = 256;
+/// Maximum number of renames that a session follows. Git follows as many redirects over HTTP.
+const MAX_REDIRECTS: usize = 20;
 /// Maximum bytes of client input that a session keeps in memory.
 const MAX_STATE_BYTES: usize = 8 << 20;
 /// Bytes written to the client at a time. The send timeout applies to each write.
@@ -182,17 +184,20 @@ impl Bridge<'_> {
         rest.try_recv().map_err(|_| SessionError::Incomplete)
     }
 
-    /// Requests the advertisement, following a rename.
+    /// Requests the advertisement, following renames.
     async fn advertisement(&mut self) -> Result<GitResponse, SessionError> {
         let is_push = self.session.program == Program::ReceivePack;
         let call = move || if is_push { GitCall::AdvertisePush } else { GitCall::AdvertiseFetch };
-        let name = match self.call(call()).await {
-            Err(SessionError::Service(GitError::Renamed(name))) => name,
-            result => return result,
-        };
-        self.print(&format!("warning: repository was renamed to {name}; update the remote URL\n"))
-            .await;
-        self.session.name = name;
+        for _ in 0..MAX_REDIRECTS {
+            let name = match self.call(call()).await {
+                Err(SessionError::Service(GitError::Renamed(name))) => name,
+                result => return result,
+            };
+            let warning =
+                format!("warning: repository was renamed to {name}; update the remote URL\n");
+            self.print(&warning).await;
+            self.session.name = name;
+        }
         self.call(call()).await
     }
 

@@ -118,8 +118,11 @@ impl Server {
     }
 
     async fn call(self: Arc<Self>, request: GitRequest) -> Result<GitResponse, GitError> {
-        if request.name != "origin" {
-            return Err(GitError::Renamed("origin".to_owned()));
+        match request.name.as_str() {
+            "origin" => {}
+            // It is renamed again while the session follows the first rename.
+            "older" => return Err(GitError::Renamed("old".to_owned())),
+            _ => return Err(GitError::Renamed("origin".to_owned())),
         }
         let (arguments, input) = match request.call {
             GitCall::AdvertiseFetch => ("upload-pack --stateless-rpc --advertise-refs .", vec![]),
@@ -208,7 +211,7 @@ async fn serves_listings_and_shallow_and_partial_clones() {
     for version in 0..=2 {
         let name = format!("v{version}");
         let v = format!("-c protocol.version={version}");
-        let (refs, note) = server.client(".", &format!("{v} ls-remote URL/old")).await;
+        let (refs, note) = server.client(".", &format!("{v} ls-remote URL/older")).await;
         assert!(refs.contains("refs/heads/main"), "{refs}");
         assert!(note.contains("renamed to origin"), "{note}");
 
