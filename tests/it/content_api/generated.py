@@ -3,6 +3,7 @@
 import base64
 import os
 import random
+import re
 
 from harness import DIFF, Git, clone_url, encode, import_repository, same
 from history import History
@@ -44,10 +45,16 @@ def check_grep(git, api, rng, commit):
     same(lines, expected[:len(lines)] if found["truncated"] else expected, (pattern, paths))
 
 
+def same_diff(actual, expected, what=""):
+    """Git abbreviates IDs by the number of packed objects, which differs between copies."""
+    ids = re.compile(rb"^(index \w{7})\w*(\.\.\w{7})\w*", re.MULTILINE)
+    same(ids.sub(rb"\1\2", actual), ids.sub(rb"\1\2", expected), what)
+
+
 def check_diff_and_patch(git, api, commit):
     parent = git("rev-parse", f"{commit}~")
     diff = api.send("GET", f"/commits/{commit}", headers=DIFF).expect(200).body
-    same(diff, git.bytes("diff", parent, commit), commit)
+    same_diff(diff, git.bytes("diff", parent, commit), commit)
     if git.bytes("diff", "--name-only", "--no-renames", "-z", parent, commit).count(b"\0") > 1000:
         return
     tree = git("rev-parse", f"{commit}:")
@@ -75,7 +82,7 @@ def check_foreign_patch(git, api, commit, target):
 def check_merge(git, api, rng, base, head):
     """Returns the number of conflicts."""
     diff = api.send("GET", f"/compare/{base}...{head}", headers=DIFF).expect(200).body
-    same(diff, git.bytes("diff", f"{base}...{head}"))
+    same_diff(diff, git.bytes("diff", f"{base}...{head}"))
     branch = f"merge/{base}/{head}"
     api.branch(branch, base).expect(201)
     merge = {"base": branch, "head": head, "expected_head": base}
