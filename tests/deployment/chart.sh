@@ -187,7 +187,8 @@ lost=$(admin component list --output json | grep -o 'trued-controller-0-[0-9a-f]
 lose_volume trued-controller-0
 wait_until "the controller joins" has_joined trued-controller-0 1
 wait_until "the controllers are ready" is_rolled_out controller
-admin component revoke "$lost" --reason 'volume lost' --yes
+# On a busy machine, the new controller may still be opening its database connections.
+wait_until "the lost key is revoked" admin component revoke "$lost" --reason 'volume lost' --yes
 
 say "replacing the disk of an agent"
 set_token agent --fileserver trued-agent-1 --yes
