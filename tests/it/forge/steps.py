@@ -249,7 +249,7 @@ def load_on_the_forge_is_bounded():
             same(len(forge.requests), before + 1, "pulls overlap")
             forge.answers.set()
         for status, headers, text in (read.result() for read in reads):
-            assert status == 200 and pushed in text and "trued-warning" not in headers, (status, text)
+            assert status == 200 and pushed in text and "trued-warning" not in headers, (str(headers), text)
         same(count("attempt_history WHERE repair = 'pull'") - pulls <= 2, True)
 
         def flood(send):
