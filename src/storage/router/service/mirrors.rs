@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 use trued_db::serving::routing::Route;
 use trued_db::storage::mirrors::{lookups, reads};
 use trued_model::Timestamp;
@@ -136,7 +136,8 @@ impl Backend {
                 // A reader who does not wait still shows that a pull is wanted.
                 if step != ReadStep::Serve && !watch.covers(needed, &state) {
                     let db = &self.creator.database;
-                    watch.requested_at = reads::await_pull(db, route.id).await.ok()?;
+                    watch.requested_at =
+                        watch.query(since, reads::await_pull(db, route.id)).await?;
                     self.push_coordinator.reconcile_trigger.raise(GoalEvent::MirrorRead);
                 }
                 // The fetch's pack is where git can be told that its first request got old refs.
@@ -145,7 +146,7 @@ impl Backend {
                     _ => Some(step),
                 }
             };
-            match timeout(QUERY_TIMEOUT, look).await.ok().flatten() {
+            match look.await {
                 Some(ReadStep::Wait) => {}
                 Some(step) => return (step, true),
                 None => return (without_database(route, need), false),
@@ -164,7 +165,7 @@ impl Backend {
     ) -> Option<PullState> {
         if watch.state.as_ref().is_none_or(|(at, _)| *at < since) {
             let at = Instant::now();
-            let state = reads::pull_state(&self.creator.database, id).await.ok()?;
+            let state = watch.query(since, reads::pull_state(&self.creator.database, id)).await?;
             // It has just stopped being a mirror, so it is as new as it can be.
             let own = || PullState { pulled_at: Some(Timestamp::EPOCH), ..PullState::default() };
             watch.state = Some((at, state.unwrap_or_else(own)));
