@@ -361,8 +361,8 @@ light traffic, and {minutes("saturating traffic")} while pushes saturate the mac
 A round of all goals takes {goal_round(5)} s of CPU
 time with five million synthetic repositories.
 
-[Speed](docs/explanation/performance.md) of three durable replicas, relative to one stock
-`git http-backend` on the same {machine["cores"]} cores. Higher is better:
+[Speed](docs/explanation/performance.md) of three durable replicas on SQLite, relative to one
+stock `git http-backend` on the same {machine["cores"]} cores. Higher is better:
 
 {table(list(columns), [[cell(rows[label]) for label in columns.values()]])}
 """
