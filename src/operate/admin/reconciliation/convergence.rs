@@ -81,8 +81,12 @@ pub async fn show(
                 add_work(&mut report, &goal.name, &work);
             }
         }
-        // More evaluations would only load the database while the goal itself has work.
+        // More evaluations would only load the database while the goal itself has work, unless an
+        // earlier version found that work.
         if !idle.iter().any(|goal| goal.name == *name) {
+            if states.iter().any(|row| row.goal == *name && row.completed_digest != row.digest) {
+                check_evaluated(&mut report, cause, &states, applied_at);
+            }
             continue;
         }
 

@@ -5,6 +5,7 @@ use super::dry_runs::{RUNNING_GOAL, fixtures, seed_fleet};
 use axum::http::StatusCode;
 use serde_json::{Value, json};
 use trued_db::reconcile::revisions;
+use trued_db::testing::query;
 
 const PATH: &str = "goals/copies-are-many.sql";
 
@@ -198,4 +199,29 @@ async fn edit_keeps_other_files_and_goals_show_their_origin() {
         assert_eq!(origin("copies-are-many").await, "operator");
         fixture.scratch.close().await;
     }
+}
+
+#[tokio::test]
+async fn finding_of_an_earlier_version_does_not_end_the_wait() {
+    let mut fixture = super::fixture().await;
+    seed_fleet(&mut fixture).await;
+    fixture.install(&[("copies-are-many", RUNNING_GOAL)]).await;
+    let db = &fixture.api.admin.db;
+    let stuck = r"
+        INSERT INTO findings
+               (goal, subject, repository_id, repair, priority_class, priority, hints, evidence,
+                opened_at, opened_evaluation, state, next_at)
+        VALUES ('copies-are-many', 'repository:1', 1, 're-replicate', 0, 1, '{}', '{}', 1, 1,
+                'stuck', 1)";
+    query(db, stuck).execute().await.unwrap();
+    let evaluated = "UPDATE goal_states SET completed_digest = digest, state = 'unmet'";
+    query(db, evaluated).execute().await.unwrap();
+
+    apply_ok(&fixture, files(&RUNNING_GOAL.replace("< 3", "< 0"))).await;
+    let left = get(&fixture, "/revisions/2/convergence").await;
+    assert_eq!(left["waiting"], json!(["copies-are-many: its next evaluation"]), "{left}");
+
+    query(db, evaluated).execute().await.unwrap();
+    let blocked = json!({ "waiting": [], "blocked": ["copies-are-many: stuck"], "evaluate": [] });
+    assert_eq!(get(&fixture, "/revisions/2/convergence").await, blocked);
 }
