@@ -26,8 +26,9 @@ use trued_db::topology::fileservers;
 use trued_model::fleet::Fileserver;
 use trued_model::goal::GoalStatus;
 
-/// After this long, the status reports the database as down.
-const STATUS_TIMEOUT: Duration = Duration::from_secs(8);
+/// Limit for the whole status, for a database that answers its probes but not these queries. A slow
+/// one needs a few dozen round trips.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(30);
 /// Number of retries after a broken connection. Every connection in the pool may be broken.
 const MAX_RETRIES: usize = 20;
 const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -43,20 +44,22 @@ pub async fn read(admin: &Admin) -> Result<FleetStatus, AdminError> {
 
     // Outside the timeout, which would blame the database for a slow review.
     sync_files(admin).await;
-    match tokio::time::timeout(STATUS_TIMEOUT, read_with_retries(admin)).await {
-        Ok(Ok(status)) => Ok(status),
-        Ok(Err(problem)) => match admin.db.health().problem() {
-            Some(db_error) => Ok(status_without_database(admin, &db_error)),
-            None => Err(problem),
-        },
-        Err(_) => {
-            let db_error = admin.db.health().problem();
-            Ok(status_without_database(
-                admin,
-                db_error.as_deref().unwrap_or("the database did not respond in time"),
-            ))
+    let timed_out_or_down = tokio::time::timeout(STATUS_TIMEOUT, async {
+        while !admin.db.health().is_down() {
+            tokio::time::sleep(RETRY_DELAY).await;
         }
-    }
+    });
+    let db_error = tokio::select! {
+        read = read_with_retries(admin) => match read {
+            Ok(status) => return Ok(status),
+            Err(error) => admin.db.health().problem().ok_or(error)?,
+        },
+        _ = timed_out_or_down => {
+            let problem = admin.db.health().problem();
+            problem.unwrap_or_else(|| "the database did not respond in time".to_owned())
+        }
+    };
+    Ok(status_without_database(admin, &db_error))
 }
 
 /// Retries if a connection broke during a query. The next connection may be broken too.
@@ -147,8 +150,8 @@ pub(crate) async fn assess(
     let db = &admin.db;
     let now = db.now().await?;
     let definitions = admin.definitions.refresh().await?;
-    // One sequence of these queries would exceed `STATUS_TIMEOUT` on a slow database. Three groups
-    // run concurrently, which leaves most of the pool to the controller.
+    // One sequence of these queries would take too long on a slow database. Three groups run
+    // concurrently, which leaves most of the pool to the controller.
     let (goal_facts, control_facts, repository_facts) = tokio::join!(
         GoalFacts::read(admin, now),
         ControlFacts::read(admin, now),
