@@ -53,7 +53,7 @@ fn shared_directory(parent: &Path, name: &str) -> PathBuf {
 
 #[test]
 #[ignore = "runs with --full"]
-fn only_standbys_that_could_take_over_warn_and_only_slow_flushes_lag() {
+fn only_standbys_warn_and_only_slow_flushes_lag() {
     let temporary = tempfile::tempdir().expect("create directory");
     let directory = |name: &str| shared_directory(temporary.path(), name);
     let settings = ["fsync=off", "wal_level=logical", "max_wal_senders=10"];
@@ -81,10 +81,23 @@ fn only_standbys_that_could_take_over_warn_and_only_slow_flushes_lag() {
         assert!(health.replication_lag.is_zero(), "{role}: {health:?}");
     }
 
-    let _delayed = server.standby(&directory("delayed"), &["recovery_min_apply_delay=1h"]);
+    // Without the grant, only its name tells an archiver from a standby.
+    let mut renamed = server.program("pg_receivewal");
+    renamed.current_dir(directory("renamed")).env("PGAPPNAME", "renamed");
+    let _renamed = Process::start(renamed.args(["-d", &server.url(), "--directory=."]));
+    commit_until(&server, 1, "application_name = 'renamed' AND state = 'streaming'");
+    let risks = first_reading(&server, "plain").risks.concat();
+    assert!(risks.contains("if a replication client is a standby"), "{risks}");
+    server.query("trued", "CREATE ROLE granted LOGIN IN ROLE pg_read_all_stats");
+    assert!(!warns_of_failover(&first_reading(&server, "granted")));
+
+    // The primary sees the same of a standby that is too slow to replay.
+    let mut delayed = server.standby(&directory("delayed"), &["recovery_min_apply_delay=1h"]);
     commit_until(&server, 1, "application_name = 'walreceiver' AND replay_lag > flush_lag + '3s'");
     let health = first_reading(&server, "postgres");
-    assert!(!warns_of_failover(&health) && health.replication_lag < secs(3), "{health:?}");
+    assert!(warns_of_failover(&health) && health.replication_lag < secs(3), "{health:?}");
+    delayed.stop();
+    commit_until(&server, 0, "application_name = 'walreceiver'");
 
     let proxy = DelayProxy::start(format!("127.0.0.1:{}", server.port), "127.0.0.1");
     let source = format!("primary_conninfo=host=127.0.0.1 port={} user=postgres", proxy.port);

@@ -120,7 +120,7 @@ pub struct DurabilitySettings {
 pub(super) fn monitoring_note(standbys: Standbys) -> Option<&'static str> {
     standbys.are_hidden.then_some(
         "cannot read PostgreSQL replication lag, so backpressure.max_replication_lag has no \
-         effect, and an archiver or a delayed standby may count as a standby for failover: GRANT \
+         effect, and a WAL archiver may be taken for a standby, even a synchronous one: GRANT \
          pg_read_all_stats TO the role of database.url",
     )
 }
@@ -149,11 +149,25 @@ pub(super) fn durability_warnings(
 
     // A named standby may be disconnected, unless the name turns out to be an archiver's.
     let names_standby = !settings.synchronous_standbys.trim().is_empty() && !standbys.are_bypassed;
-    let can_fail_over = standbys.can_take_over || servers > 1 || names_standby;
-    if can_fail_over && let Some(reason) = failover_risk(settings, standbys) {
-        warnings.push(format!(
-            "AN ACKNOWLEDGED PUSH CAN BE LOST by a failover of PostgreSQL: {reason}"
-        ));
+    let plans_failover = servers > 1 || names_standby;
+    if (plans_failover || standbys.can_take_over)
+        && let Some(reason) = failover_risk(settings, standbys)
+    {
+        // A connected client alone does not show that anyone would promote it.
+        let risk = "AN ACKNOWLEDGED PUSH CAN BE LOST by a failover of PostgreSQL";
+        warnings.push(if plans_failover {
+            format!("{risk}: {reason}")
+        } else if standbys.are_hidden {
+            format!(
+                "{risk}, if a replication client is a standby: {reason} (to tell standbys from \
+                 WAL archivers, GRANT pg_read_all_stats TO the role of database.url)"
+            )
+        } else {
+            format!(
+                "{risk}: {reason} (if every standby is delayed on purpose, or never promoted, \
+                 mute this code)"
+            )
+        });
     }
     warnings
 }
@@ -245,6 +259,22 @@ mod tests {
                 warnings.contains("CAN BE LOST by a failover") && warnings.contains(expected),
                 "{warnings}"
             );
+        }
+    }
+
+    #[test]
+    fn failover_warning_admits_what_the_primary_cannot_tell() {
+        let asynchronous = DurabilitySettings { synchronous_standbys: String::new(), ..safe() };
+        let warn =
+            |standbys, servers| durability_warnings(&asynchronous, standbys, servers).concat();
+        let hidden = Standbys { are_hidden: true, ..connected() };
+        for (standbys, doubt, remedy) in [
+            (hidden, "if a replication client is a standby", "GRANT pg_read_all_stats"),
+            (connected(), "delayed on purpose", "mute this code"),
+        ] {
+            let warning = warn(standbys, 1);
+            assert!(warning.contains(doubt) && warning.contains(remedy), "{warning}");
+            assert!(warn(standbys, 2).ends_with("is empty"), "the URL shows a failover is meant");
         }
     }
 

@@ -18,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 use trued_runtime::periodic::Ticker;
 
 use super::health::{DurabilitySettings, durability_warnings, monitoring_note};
-use super::standbys::{self, StandbyHistory};
+use super::standbys::{self, Standbys};
 use crate::Database;
 use crate::engine::postgres::{PostgresBackend, ProbeOutcome, is_auth_failure, is_read_only};
 use crate::engine::transaction::Tx;
@@ -38,7 +38,6 @@ struct MonitorState {
     connection: Option<PgConnection>,
     settings_at: Option<Instant>,
     standby_waits: StandbyWaits,
-    standby_history: StandbyHistory,
     probed: bool,
 }
 
@@ -116,7 +115,7 @@ async fn check_current(
 
     if state.settings_at.is_none_or(|at| at.elapsed() > SETTINGS_INTERVAL) {
         state.settings_at = Some(Instant::now());
-        read_settings(server, &outcome, &mut state.standby_history, &mut connection).await;
+        read_settings(server, &outcome, &mut connection).await;
     }
     Some(connection)
 }
@@ -276,7 +275,6 @@ async fn waiting_writes(connection: &mut PgConnection) -> Vec<StatementKey> {
 async fn read_settings(
     server: &PostgresBackend,
     outcome: &ProbeOutcome,
-    history: &mut StandbyHistory,
     connection: &mut PgConnection,
 ) {
     let query = sqlx::query_as::<_, DurabilitySettings>(
@@ -290,7 +288,7 @@ async fn read_settings(
     let Some(Ok(settings)) = with_timeout(QUERY_TIMEOUT, query).await else { return };
     let query = standbys::clients(connection);
     let Some(Ok(clients)) = with_timeout(QUERY_TIMEOUT, query).await else { return };
-    let standbys = history.update(&clients);
+    let standbys = Standbys::among(&clients);
     let warnings = durability_warnings(&settings, standbys, server.addresses().len());
     server.record_probe(outcome, |health| {
         health.risks = warnings;
