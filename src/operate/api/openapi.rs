@@ -178,6 +178,10 @@ fn probe_path_item(route: &ProbeRoute) -> (String, Value) {
     });
     if PUBLIC_PATHS.contains(path) {
         operation["security"] = json!([]);
+    } else {
+        // The empty requirement makes the token optional.
+        operation["security"] = json!([{ "token": [] }, {}]);
+        operation["description"] = json!("Requires a token, unless the request is local.");
     }
     ((*path).to_owned(), json!({ "get": operation }))
 }

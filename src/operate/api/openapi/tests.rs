@@ -86,3 +86,13 @@ fn documents_parameters_body_and_role() {
     );
     assert_eq!(sets["description"], "Requires the operator role.");
 }
+
+#[test]
+fn token_is_optional_where_local_requests_need_none() {
+    let document = document(&dispatch::endpoints());
+    let security = |path: &str| &document["paths"][path]["get"]["security"];
+    assert_eq!(*security("/livez"), json!([]));
+    for path in ["/metrics", "/healthz"] {
+        assert_eq!(*security(path), json!([{ "token": [] }, {}]), "{path}");
+    }
+}
