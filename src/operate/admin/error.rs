@@ -138,7 +138,6 @@ impl From<RecoveryError> for AdminError {
             Fault::BadRequest => ErrorKind::BadRequest,
             Fault::Refused => ErrorKind::Refused,
             Fault::Unsafe => ErrorKind::Unsafe,
-            Fault::Failed => ErrorKind::Failed,
             Fault::Unavailable => ErrorKind::Unavailable,
         };
         Self { hint: hint.map(str::to_owned), ..Self::new(kind, message) }

@@ -43,6 +43,7 @@ mod exceptions;
 mod gate;
 mod hostile;
 mod imports;
+mod inventory;
 mod join;
 mod lfs;
 mod pages;

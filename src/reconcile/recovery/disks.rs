@@ -158,7 +158,12 @@ async fn fetch_page(
                     .hint("start its agent, or select the reachable ones with --fileserver"));
             }
             Err(error) => {
-                return Err(RecoveryError::failed(format!("querying {}: {error}", endpoint.name)));
+                let Endpoint { name, url, .. } = endpoint;
+                let message = format!("cannot list the replicas of {name} at {url}: {error}");
+                return Err(RecoveryError::refused(message).hint(
+                    "check that this is the URL of its own agent, and read that agent's log; or \
+                     select the other fileservers with --fileserver",
+                ));
             }
         }
     }

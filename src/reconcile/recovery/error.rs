@@ -14,12 +14,10 @@ pub enum RecoveryError {
 pub enum Fault {
     /// The options are invalid.
     BadRequest,
-    /// What was recovered cannot be put into force.
+    /// An agent returned an error, or what was recovered cannot be put into force.
     Refused,
     /// Going on would put data at risk.
     Unsafe,
-    /// An agent returned an error.
-    Failed,
     /// An agent did not respond.
     Unavailable,
 }
@@ -35,10 +33,6 @@ impl RecoveryError {
 
     pub(crate) fn unsafe_now(message: impl Into<String>) -> Self {
         Self::Stopped { fault: Fault::Unsafe, message: message.into(), hint: None }
-    }
-
-    pub(crate) fn failed(message: impl Into<String>) -> Self {
-        Self::Stopped { fault: Fault::Failed, message: message.into(), hint: None }
     }
 
     pub(crate) fn unavailable(message: impl Into<String>) -> Self {

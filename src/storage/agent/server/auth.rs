@@ -153,8 +153,8 @@ impl Authorizer {
         }
         if grant.destination.name != self.fileserver {
             return Err(forbidden(format!(
-                "the grant is for fileserver {}",
-                grant.destination.name
+                "the grant is for fileserver {}, but this is the agent of {}",
+                grant.destination.name, self.fileserver
             )));
         }
         Ok(())
