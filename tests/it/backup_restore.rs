@@ -146,7 +146,7 @@ fn assert_selects_points_and_names(new: &LocalFleet, fleet: &str) {
     let version = |point: &&Value| text(&point["point"]).ends_with("-v3");
     let point = text(&points.iter().find(version).expect("third version")["point"]);
     let refused = restore(new, fleet, &["team/site", "--point", point]).expect_err("overwritten");
-    assert!(refused.contains("already exists with different content"), "{refused}");
+    assert!(refused.contains("an earlier restore created it from another point"), "{refused}");
     restore(new, fleet, &["site", "--point", point]).expect("restore");
     assert_eq!(git(&new.replicas("site")[0].path, &["show", "main:discarded"]), "small");
     let early = restore(new, fleet, &["site", "--at", "2020-01-01T00:00:00Z"]);

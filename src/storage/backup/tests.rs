@@ -1,6 +1,7 @@
 //! Tests of writing, verifying and expiring points in a directory store.
 
 mod forgery;
+mod restores;
 
 use super::*;
 use std::fs;

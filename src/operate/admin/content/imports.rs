@@ -236,8 +236,9 @@ fn explain_shortfall(shortfall: &Shortfall) -> AdminError {
         ),
         Remedy::FixContent => AdminError::bad_request(message),
         Remedy::Abandon(id) => AdminError::refused(format!(
-            "{message}. If the database was restored, run `trued inventory rebuild`; otherwise \
-             discard the earlier content with `trued repo abandon {id}`"
+            "{message}. If the database was restored, run `trued inventory rebuild`; otherwise an \
+             interrupted import or restore had other content: repeat that command, or discard the \
+             earlier content with `trued repo abandon {id}`"
         )),
     }
 }

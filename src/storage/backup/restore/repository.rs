@@ -153,11 +153,7 @@ impl<D: Destination> Restorer<'_, D> {
             bail!("repository {holder} took its name; restore it alone, with --id {id} and --name");
         }
 
-        let earlier = self.counterpart(record.as_ref().filter(|_| self.replaces_fleet)).await?;
-        let occupant = match earlier {
-            Some(earlier) => Occupant::Restored(earlier),
-            None => self.destination.find(name).await?.map_or(Occupant::Vacant, Occupant::Namesake),
-        };
+        let occupant = self.occupant(record.as_ref(), name).await?;
         let existing = occupant.repository();
         let is_removed_here = match existing {
             Some(existing) => existing.removed_at.is_some(),
@@ -166,7 +162,7 @@ impl<D: Destination> Restorer<'_, D> {
         if is_removed_here {
             return Ok(skip_removed());
         }
-        let name = existing.map_or(name, |existing| &existing.name);
+        let name = existing.map_or(name, |existing| &existing.name).to_owned();
 
         // A rerun does not download the repositories that it has already imported.
         let assembled = if existing.is_none() || options.fall_back || !history.newest.complete {
@@ -174,11 +170,22 @@ impl<D: Destination> Restorer<'_, D> {
         } else {
             None
         };
-        let installed = self.install(history, record, name, &occupant, assembled.as_ref()).await;
+        let installed = self.install(history, record, &name, occupant, assembled.as_ref()).await;
         if let Some(assembled) = assembled {
             assembled.copy.remove().await;
         }
         installed
+    }
+
+    async fn occupant(
+        &self,
+        record: Option<&RepositoryRecord>,
+        name: &str,
+    ) -> anyhow::Result<Occupant> {
+        Ok(match self.counterpart(record.filter(|_| self.replaces_fleet)).await? {
+            Some(earlier) => Occupant::Restored(earlier),
+            None => self.destination.find(name).await?.map_or(Occupant::Vacant, Occupant::Namesake),
+        })
     }
 
     /// Imports the assembled point, or checks that the occupant has its refs. Then adds the rest.
@@ -187,7 +194,7 @@ impl<D: Destination> Restorer<'_, D> {
         history: &History,
         record: Option<RepositoryRecord>,
         name: &str,
-        occupant: &Occupant,
+        mut occupant: Occupant,
         assembled: Option<&Assembled>,
     ) -> anyhow::Result<Conclusion> {
         let options = self.options;
@@ -195,26 +202,31 @@ impl<D: Destination> Restorer<'_, D> {
         let point = assembled.map_or(history.newest.id, |assembled| assembled.point);
         let manifest = backup.manifest(point).await?;
         let mut record = self.record_for(history, name, record, &manifest).await?;
-        let outcome = match assembled.filter(|_| occupant.repository().is_none()) {
-            None => {
-                if !occupant.is_restored_and_in_use()
-                    && !self.serves(backup, &manifest, name).await?
-                {
-                    bail!(
-                        "it already exists with different content; restore it under another --name"
-                    );
+        if let (Occupant::Vacant, Some(Assembled { copy, .. })) = (&occupant, assembled) {
+            self.check_purge(backup.id, &record, point).await?;
+            // The record in another fleet's backup is never overwritten, and keeps the purge.
+            record.prune = record.prune.filter(|_| backup.fleet == self.scratch.fleet);
+            if let Some(parent) = record.parent {
+                record.parent = self.resolve_parent(backup, parent).await?;
+            }
+            let format = manifest.info.object_format;
+            if let Err(error) = self.destination.import(copy, format, &record).await {
+                // Another run may have been faster, since a worker outlasts an interrupted command.
+                if !D::is_outage(&error) {
+                    occupant = self.occupant(Some(&record), name).await?;
+                }
+                let Some(existing) = occupant.repository() else { return Err(error) };
+                record.name.clone_from(&existing.name);
+            }
+        }
+        let outcome = match occupant.repository() {
+            None if options.dry_run => RestoreOutcome::Verified,
+            None => RestoreOutcome::Restored,
+            Some(existing) => {
+                if !occupant.is_restored_and_in_use() {
+                    self.check_content(backup, &manifest, &record, existing).await?;
                 }
                 RestoreOutcome::Exists
-            }
-            Some(Assembled { copy, .. }) => {
-                self.check_purge(backup.id, &record, point).await?;
-                // The record in another fleet's backup is never overwritten, and keeps the purge.
-                record.prune = record.prune.filter(|_| backup.fleet == self.scratch.fleet);
-                if let Some(parent) = record.parent {
-                    record.parent = self.resolve_parent(backup, parent).await?;
-                }
-                self.destination.import(copy, manifest.info.object_format, &record).await?;
-                if options.dry_run { RestoreOutcome::Verified } else { RestoreOutcome::Restored }
             }
         };
 
@@ -226,7 +238,7 @@ impl<D: Destination> Restorer<'_, D> {
         }
         if !options.dry_run {
             objects.retain(|(object, _)| !lost.contains(&object.oid));
-            let completed = self.complete(backup, record, occupant, &objects).await;
+            let completed = self.complete(backup, record, &occupant, &objects).await;
             completed.context("its refs are restored, but its labels or LFS objects are not")?;
         }
 
@@ -257,15 +269,34 @@ impl<D: Destination> Restorer<'_, D> {
         Ok(())
     }
 
-    /// Returns whether the existing repository has exactly the point's refs.
-    async fn serves(
+    /// Fails unless the existing repository has exactly the point's refs.
+    async fn check_content(
         &self,
         backup: &RepositoryBackup,
         manifest: &Manifest,
-        name: &str,
-    ) -> anyhow::Result<bool> {
+        record: &RepositoryRecord,
+        existing: &ExistingRepository,
+    ) -> anyhow::Result<()> {
         let refs = backup.refs(manifest).await?.to_text();
-        self.destination.has_refs(name, manifest.info.object_format, refs).await
+        if self.destination.has_refs(&existing.name, manifest.info.object_format, refs).await? {
+            return Ok(());
+        }
+
+        let point = manifest.id;
+        let resume = "select the same point with --at, --point or --fall-back";
+        // Only a restore gives a repository the creation time that it had in another fleet.
+        let is_restored =
+            backup.fleet != self.scratch.fleet && existing.created_at == Some(record.created_at);
+        if is_restored && existing.version == 1 {
+            bail!(
+                "an earlier restore created it from another point than {point}; to resume that \
+                 restore, {resume}; to get this point, restore it alone under another --name"
+            );
+        }
+        bail!(
+            "it already exists with different content than point {point}; restore it under \
+             another --name, or, if an interrupted restore created it, {resume}"
+        )
     }
 
     /// Adds the LFS objects, and the labels that a namesake lacks.
