@@ -224,6 +224,75 @@ fn backups_to_a_bucket_that_refuses_deletions_continue_but_cannot_be_purged() {
 
 #[test]
 #[ignore = "runs with --full"]
+fn purge_is_incomplete_until_a_versioned_bucket_has_no_old_version_of_a_point() {
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let bucket = runtime.block_on(FakeBucket::serve());
+    bucket.state().is_versioned = true;
+    bucket.state().rejects_version_deletions = Some(reqwest::StatusCode::FORBIDDEN);
+    let up = backed_up_fleet("s3://trued/backup", &bucket.environment());
+    let pack = bucket.state().objects.keys().find(|key| key.contains(".pack")).unwrap().clone();
+    let expired = format!("{}/points/10/10-v1.pack", pack.split_once("/points/").unwrap().0);
+    bucket.state().old_versions.insert((expired, "1".to_owned()), "of an expired chain".into());
+
+    up.policy().schedule(&["backups-expire"], 2);
+    set(&up, "backups-current", "delay=1ms");
+    up.run_ok(&["repo", "purge-unreachable", "site", "--backups", "--reason", "test", "--yes"]);
+    let status = || up.run(&["repo", "purge-unreachable", "site", "--status"]);
+    wait_until("the status names the old versions", secs(90), || {
+        let status = status();
+        assert_eq!(status.status.code(), Some(3), "{status:?}");
+        let text = String::from_utf8_lossy(&status.stdout).into_owned();
+        if text.contains("noncurrent version") { Ok(()) } else { Err(text) }
+    });
+
+    bucket.state().rejects_version_deletions = None;
+    wait_until("the purge completes", secs(120), || {
+        let status = status();
+        if status.status.success() { Ok(()) } else { Err(format!("{status:?}")) }
+    });
+    assert!(bucket.state().old_versions.keys().all(|(key, _)| !key.contains("/points/")));
+    assert!(bucket.state().objects.keys().any(|key| key.contains(".manifest")));
+}
+
+#[test]
+#[ignore = "runs with --full"]
+fn purge_of_an_lfs_object_fails_until_no_bucket_keeps_it() {
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let bucket = runtime.block_on(FakeBucket::serve());
+    bucket.state().is_versioned = true;
+    let mut environment = bucket.environment();
+    environment.push(("TRUED_LFS__URL", "s3://trued/live".to_owned()));
+    let up = backed_up_fleet("s3://trued/backup", &environment);
+    let pack = bucket.state().objects.keys().find(|key| key.contains(".pack")).unwrap().clone();
+    let backup = pack.split_once("/points/").unwrap().0;
+    let live = backup.replace("backup/backups", "live/lfs");
+    let oid = Digest::of(b"secret").sha256.to_string();
+    for key in [format!("{live}/{oid}"), format!("{backup}/lfs/{oid}")] {
+        bucket.state().objects.insert(key, "secret".into());
+    }
+    let purge = ["repo", "purge-lfs", "site", &oid, "--reason", "test", "--yes"];
+    let assert_kept = |cause: &str| {
+        let output = up.run(&purge);
+        assert_eq!(output.status.code(), Some(3), "{output:?}");
+        let text = String::from_utf8_lossy(&output.stdout);
+        assert!(text.contains(&oid) && text.contains(cause), "{text}");
+    };
+
+    bucket.state().lock = Some(("x-amz-object-lock-legal-hold", "ON"));
+    assert_kept("legal hold");
+    bucket.state().rejects_version_deletions = Some(reqwest::StatusCode::FORBIDDEN);
+    bucket.state().lock = None;
+    assert_kept("noncurrent version");
+
+    bucket.state().rejects_version_deletions = None;
+    up.run_ok(&purge);
+    let state = bucket.state();
+    let mut contents = state.objects.values().chain(state.old_versions.values());
+    assert!(contents.all(|content| content != "secret"));
+}
+
+#[test]
+#[ignore = "runs with --full"]
 fn an_emptied_s3_bucket_is_refilled() {
     let Some(server) = S3Server::start() else { return skip("needs curl, and minio or weed") };
     let variables: BTreeMap<_, _> = server.environment.iter().cloned().collect();

@@ -146,7 +146,7 @@ fn a_lost_lfs_object_is_reported_until_it_is_pushed_again_and_a_purge_is_final()
     assert_eq!(files(&fleet.backups, &oid).len(), 1);
     fleet.run(&format!("repo purge-lfs site {oid} --reason leak --yes"));
     let copies = || files(&fleet.live, &oid).len() + files(&fleet.backups, &oid).len();
-    fleet.wait("all copies are deleted", || copies() == 0);
+    assert_eq!(copies(), 0);
 
     let pushed = try_git(&fleet.source, &["lfs", "push", "--all", &url]);
     assert!(output_text(&pushed).contains("permanently deleted"), "{pushed:?}");
@@ -171,7 +171,9 @@ fn purge_covers_a_removed_repository_and_a_restore_before_the_repair() {
         fleet.run(&format!("exception pause {goal} --for 1h --reason test"));
     }
     fleet.run("repo remove site --reason leak --yes");
-    fleet.run(&format!("repo purge-lfs {id} {oid} --reason leak --yes"));
+    let purge = format!("repo purge-lfs {id} {oid} --reason leak --yes --timeout 1ms");
+    let unfinished = fleet.up.run(&purge.split(' ').collect::<Vec<_>>());
+    assert_eq!(unfinished.status.code(), Some(6), "{unfinished:?}");
     fleet.wait("the live copy is deleted", || files(&fleet.live, &oid).is_empty());
 
     fleet.run("backup restore site --name copy");

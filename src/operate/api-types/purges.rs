@@ -36,7 +36,7 @@ operations! {
         path: "/repositories/{name}/purge-lfs",
         role: Admin,
         request: Json<PurgeLfsRequest>,
-        response: ChangeResponse,
+        response: PurgeLfsResponse,
     }
 }
 
@@ -62,6 +62,19 @@ mutation_with_required_reason! {
     }
 }
 
+/// Result of a purge of LFS objects. A dry run shows how far an earlier purge has come.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct PurgeLfsResponse {
+    /// Human-readable description of the result.
+    pub message: String,
+    /// Whether anything was changed.
+    pub changed: bool,
+    /// Those of the object IDs that the LFS store or the backup store may still have.
+    pub remaining: Vec<String>,
+    /// The error of the last attempt to delete them, if that failed.
+    pub error: Option<String>,
+}
+
 /// Progress of a repository's latest purge of unreachable objects.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct PurgeProgress {
@@ -74,6 +87,9 @@ pub struct PurgeProgress {
     pub unfinished_forks: Vec<i64>,
     /// Start times of the backup chains that may still store the objects, oldest first.
     pub backup_chains: Vec<Timestamp>,
+    /// The error of the last attempt to delete one of those chains, if that failed.
+    #[serde(default)]
+    pub backup_error: Option<String>,
     /// Whether those chains are deleted once the new one is verified.
     #[serde(default)]
     pub deletes_backups: bool,

@@ -132,7 +132,7 @@ pub(crate) fn endpoints() -> Vec<Endpoint> {
         PurgeOperation {
             PurgeUnreachable => purges::request,
             GetPurgeProgress => purges::progress,
-            PurgeLfs => lfs::purge,
+            PurgeLfs => purges::purge_lfs,
         }
         RefOperation {
             SetHead => refs::set_head,

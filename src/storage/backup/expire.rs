@@ -21,6 +21,12 @@ impl RepositoryBackup {
         Ok(expired.iter().map(|point| point.bytes).sum())
     }
 
+    /// Deletes what a versioned bucket keeps of all points that were deleted, at any time.
+    pub async fn delete_old_versions(&self) -> Result<(), BackupError> {
+        let progress = || (self.progress)(0);
+        Ok(self.store.delete_old_versions(&self.key("points"), &progress).await?)
+    }
+
     /// Deletes the index entries of the names that only `expired` points have. A leftover entry
     /// would make a fully expired repository appear lost.
     async fn delete_names(

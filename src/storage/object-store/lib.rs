@@ -14,6 +14,7 @@ mod monitor;
 mod s3_client;
 #[cfg(test)]
 mod tests;
+mod versions;
 
 pub use digest::{Digest, Sha256Hash, verify};
 
@@ -41,6 +42,7 @@ use tokio_util::io::ReaderStream;
 use trued_model::ByteSize;
 use trued_runtime::body::ByteStream;
 use trued_runtime::http::TrustedRoots;
+use versions::Versions;
 
 /// Smallest part that S3 accepts in a multipart upload.
 const MIN_PART_BYTES: u64 = 5 << 20;
@@ -194,6 +196,8 @@ pub struct StoredObject {
 #[derive(Debug, Clone)]
 pub struct Store {
     backend: Backend,
+    /// `None` for a directory.
+    versions: Option<Arc<Versions>>,
     url: StoreUrl,
     health: Arc<StoreHealth>,
 }
@@ -255,8 +259,8 @@ impl Store {
         roots: &TrustedRoots,
         s3_settings: AmazonS3Builder,
     ) -> anyhow::Result<Self> {
-        let backend = match url {
-            StoreUrl::Directory(path) => Backend::Directory(path.clone()),
+        let (backend, versions) = match url {
+            StoreUrl::Directory(path) => (Backend::Directory(path.clone()), None),
             StoreUrl::S3 { bucket, prefix } => {
                 let retry = RetryConfig {
                     max_retries: S3_MAX_RETRIES,
@@ -265,10 +269,12 @@ impl Store {
                 };
                 let settings = s3_settings.with_bucket_name(bucket).with_retry(retry);
                 let bucket = s3_client::open(settings, roots)?;
-                Backend::S3(Arc::new(PrefixStore::new(bucket, prefix.as_str())))
+                let objects = PrefixStore::new(bucket.client.clone(), prefix.as_str());
+                let versions = Versions { bucket, root: prefix.clone() };
+                (Backend::S3(Arc::new(objects)), Some(Arc::new(versions)))
             }
         };
-        Ok(Self { backend, url: url.clone(), health: Arc::default() })
+        Ok(Self { backend, versions, url: url.clone(), health: Arc::default() })
     }
 
     /// Returns the store's location, which contains no secret.
@@ -527,6 +533,21 @@ impl Store {
             deleted += size;
         }
         Ok(deleted)
+    }
+
+    /// Permanently deletes what a versioned bucket keeps of the deleted and replaced objects at or
+    /// below a prefix of whole path segments. Calls `progress` after each request.
+    ///
+    /// # Errors
+    /// Returns [`StoreError::DeletionRefused`] if any such version remains, or may remain.
+    pub async fn delete_old_versions(
+        &self,
+        prefix: &str,
+        progress: &(dyn Fn() + Send + Sync),
+    ) -> Result<(), StoreError> {
+        let Some(versions) = &self.versions else { return Ok(()) };
+        self.check_not_hung()?;
+        versions.delete_old(prefix, progress).await
     }
 }
 

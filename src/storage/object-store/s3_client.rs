@@ -14,6 +14,7 @@ use reqwest::StatusCode;
 use reqwest::header::HeaderMap;
 use std::error::Error;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use trued_model::Timestamp;
 use trued_runtime::clock;
@@ -25,8 +26,18 @@ const READ_TIMEOUT: Duration = Duration::from_mins(2);
 /// The region for which [`object_store`] signs if none is set.
 const DEFAULT_REGION: &str = "us-east-1";
 
+#[derive(Debug)]
+pub(crate) struct Bucket {
+    pub(crate) client: AmazonS3,
+    /// For the requests that `client` lacks.
+    pub(crate) http: reqwest::Client,
+    /// Set by any response to `client` that mentions a delete marker, which only a versioned bucket
+    /// has.
+    pub(crate) has_delete_markers: Arc<AtomicBool>,
+}
+
 /// Returns a bucket that sends only requests which all S3 stores understand.
-pub(crate) fn open(settings: AmazonS3Builder, roots: &TrustedRoots) -> anyhow::Result<AmazonS3> {
+pub(crate) fn open(settings: AmazonS3Builder, roots: &TrustedRoots) -> anyhow::Result<Bucket> {
     // Only the scheme matters: it loads the system's certificate authorities.
     let http = client_builder(&"https://s3.invalid".parse()?, roots)?
         .connect_timeout(CONNECT_TIMEOUT)
@@ -34,7 +45,8 @@ pub(crate) fn open(settings: AmazonS3Builder, roots: &TrustedRoots) -> anyhow::R
         .build()?;
 
     // Only a built bucket reveals its credentials. The requests that fetch them stay as they are.
-    let plain = S3Client { http: http.clone(), content_md5: None };
+    let plain =
+        S3Client { http: http.clone(), content_md5: None, has_delete_markers: Arc::default() };
     let credentials =
         Arc::clone(settings.clone().with_http_connector(plain).build()?.credentials());
     let region = settings.get_config_value(&AmazonS3ConfigKey::Region);
@@ -42,18 +54,26 @@ pub(crate) fn open(settings: AmazonS3Builder, roots: &TrustedRoots) -> anyhow::R
         credentials: Arc::clone(&credentials),
         region: region.unwrap_or_else(|| DEFAULT_REGION.to_owned()),
     };
-    Ok(settings
+    let has_delete_markers = Arc::default();
+    let connector = S3Client {
+        http: http.clone(),
+        content_md5: Some(content_md5),
+        has_delete_markers: Arc::clone(&has_delete_markers),
+    };
+    let client = settings
         .with_credentials(credentials)
-        .with_http_connector(S3Client { http, content_md5: Some(content_md5) })
+        .with_http_connector(connector)
         // Not every store has `DeleteObjects`, and the library would send it for a single key too.
         .with_disable_bulk_delete(true)
-        .build()?)
+        .build()?;
+    Ok(Bucket { client, http, has_delete_markers })
 }
 
 #[derive(Debug, Clone)]
 struct S3Client {
     http: reqwest::Client,
     content_md5: Option<ContentMd5>,
+    has_delete_markers: Arc<AtomicBool>,
 }
 
 /// Says how Object Lock protects an object. A response about the object has it as an extension.
@@ -98,6 +118,9 @@ impl HttpService for S3Client {
         if let Some(lock) = ObjectLock::of(&headers, clock::now()) {
             converted.extensions_mut().insert(lock);
         }
+        if headers.get("x-amz-delete-marker").is_some_and(|value| value == "true") {
+            self.has_delete_markers.store(true, Ordering::Relaxed);
+        }
         *converted.headers_mut() = headers;
         Ok(converted)
     }
@@ -126,13 +149,17 @@ pub(crate) fn is_not_implemented(error: &object_store::Error) -> bool {
 
 /// Whether the store responded that it will not do what was requested, however often it is asked.
 pub(crate) fn is_refusal(error: &object_store::Error) -> bool {
-    status(error).is_some_and(|status| match status {
+    status(error).is_some_and(is_refusing_status)
+}
+
+pub(crate) fn is_refusing_status(status: StatusCode) -> bool {
+    match status {
         StatusCode::NOT_FOUND | StatusCode::REQUEST_TIMEOUT | StatusCode::TOO_MANY_REQUESTS => {
             false
         }
         StatusCode::NOT_IMPLEMENTED => true,
         other => other.is_client_error(),
-    })
+    }
 }
 
 /// Whether the store says that the bucket exists and lacks the key. A response to `HEAD` cannot.

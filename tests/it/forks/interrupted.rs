@@ -153,7 +153,9 @@ fn fork_with_a_purged_object_can_only_be_abandoned(fleet: &mut TestFleet) {
     std::fs::create_dir(object.parent().unwrap()).unwrap();
     std::fs::write(&object, b"large").unwrap();
     let oid = Digest::of(b"large").sha256.to_string();
-    fleet.run_ok(&["repo", "purge-lfs", "parent", &oid, "--yes", "--reason", "a leak"]);
+    let purge = ["repo", "purge-lfs", "parent", &oid, "--yes", "--reason", "a leak"];
+    let unfinished = fleet.run(&[purge.as_slice(), &["--timeout", "1ms"]].concat());
+    assert_eq!(unfinished.status.code(), Some(6), "no worker runs: {unfinished:?}");
     assert_prints(fleet, &["adopt", &id], "were purged");
     assert!(object.exists());
 

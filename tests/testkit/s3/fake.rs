@@ -18,6 +18,11 @@ use std::sync::{Arc, Mutex, MutexGuard};
 const METADATA: [(&str, &str); 2] =
     [("etag", "\"1\""), ("last-modified", "Thu, 01 Jan 2026 00:00:00 GMT")];
 
+/// Small, so that clients need several pages.
+const VERSIONS_PER_PAGE: usize = 2;
+/// The version ID of every object in `objects`.
+const CURRENT_VERSION: &str = "current";
+
 type Parameters = BTreeMap<String, String>;
 
 /// Serves the bucket `trued` until the test's runtime ends.
@@ -43,7 +48,15 @@ pub struct BucketState {
     pub misreports_success: Option<StatusCode>,
     /// A header of Object Lock that every object has. As in S3, a deletion still hides the object.
     pub lock: Option<(&'static str, &'static str)>,
+    /// Whether replaced and deleted objects remain in `old_versions`.
+    pub is_versioned: bool,
+    /// The status of the response to every listing of versions.
+    pub rejects_version_listings: Option<StatusCode>,
+    /// The status of the response to every `DELETE` of a version.
+    pub rejects_version_deletions: Option<StatusCode>,
     pub objects: BTreeMap<String, Bytes>,
+    /// The noncurrent versions, by key and version ID.
+    pub old_versions: BTreeMap<(String, String), Bytes>,
     /// Counts the objects ever written, all of which a locked bucket would keep.
     pub versions: usize,
     pub requests: usize,
@@ -102,6 +115,7 @@ impl BucketState {
             return error(status, code);
         }
         match method.as_str() {
+            "GET" if query.contains_key("versions") => self.list_versions(query).into_response(),
             "GET" if key.is_empty() => self.list(query).into_response(),
             "GET" | "HEAD" => self.get(key),
             "PUT" if headers.contains_key("x-amz-copy-source") => {
@@ -120,6 +134,17 @@ impl BucketState {
                 self.uploads.insert(id, BTreeMap::new());
                 result.into_response()
             }
+            "DELETE" if query.contains_key("versionId") => {
+                if query["versionId"] == CURRENT_VERSION {
+                    self.objects.remove(key);
+                }
+                self.old_versions.remove(&(key.to_owned(), query["versionId"].clone()));
+                StatusCode::NO_CONTENT.into_response()
+            }
+            "DELETE" if self.is_versioned => {
+                self.make_noncurrent(key);
+                (StatusCode::NO_CONTENT, [("x-amz-delete-marker", "true")]).into_response()
+            }
             // Google Cloud Storage reports a missing key, unlike Amazon S3.
             "DELETE" => match self.objects.remove(key) {
                 Some(_) => self.success(""),
@@ -134,6 +159,8 @@ impl BucketState {
             .or(self.rejects_writes.filter(|_| matches!(method.as_str(), "PUT" | "POST")))
             .or(self.rejects_parts.filter(|_| query.contains_key("partNumber")))
             .or(self.rejects_deletions.filter(|_| method == Method::DELETE))
+            .or(self.rejects_version_listings.filter(|_| query.contains_key("versions")))
+            .or(self.rejects_version_deletions.filter(|_| query.contains_key("versionId")))
     }
 
     fn continue_upload(
@@ -161,7 +188,14 @@ impl BucketState {
         }
     }
 
+    fn make_noncurrent(&mut self, key: &str) {
+        if let Some(content) = self.objects.remove(key).filter(|_| self.is_versioned) {
+            self.old_versions.insert((key.to_owned(), format!("v+{}", self.requests)), content);
+        }
+    }
+
     fn store(&mut self, key: &str, content: Bytes) {
+        self.make_noncurrent(key);
         self.objects.insert(key.to_owned(), content);
         self.versions += 1;
     }
@@ -193,6 +227,37 @@ impl BucketState {
                 .unwrap();
         }
         format!("<ListBucketResult>{listing}</ListBucketResult>")
+    }
+
+    /// Lists one page. As in S3, delete markers come between the versions.
+    fn list_versions(&self, query: &Parameters) -> String {
+        let parameter = |name: &str| query.get(name).map_or("", String::as_str);
+        let after = (parameter("key-marker"), parameter("version-id-marker"));
+        let old = self.old_versions.keys().map(|(key, id)| (key.as_str(), id.as_str()));
+        let current = self.objects.keys().map(|key| (key.as_str(), CURRENT_VERSION));
+        let mut versions: Vec<_> = old.chain(current).collect();
+        versions.retain(|version| version.0.starts_with(parameter("prefix")) && *version > after);
+        versions.sort_unstable();
+
+        let is_truncated = versions.len() > VERSIONS_PER_PAGE;
+        versions.truncate(VERSIONS_PER_PAGE);
+        let mut listing = format!("<IsTruncated>{is_truncated}</IsTruncated>");
+        if let Some((key, id)) = versions.last().filter(|_| is_truncated) {
+            write!(listing, "<NextKeyMarker>{key}</NextKeyMarker>").unwrap();
+            write!(listing, "<NextVersionIdMarker>{id}</NextVersionIdMarker>").unwrap();
+        }
+        for (key, id) in versions {
+            let entry = |id: &str, is_latest: bool| {
+                format!(
+                    "<Key>{key}</Key><VersionId>{id}</VersionId><IsLatest>{is_latest}</IsLatest>"
+                )
+            };
+            if !self.objects.contains_key(key) {
+                write!(listing, "<DeleteMarker>{}</DeleteMarker>", entry("marker", true)).unwrap();
+            }
+            write!(listing, "<Version>{}</Version>", entry(id, id == CURRENT_VERSION)).unwrap();
+        }
+        format!("<ListVersionsResult>{listing}</ListVersionsResult>")
     }
 }
 

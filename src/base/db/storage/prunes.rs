@@ -322,6 +322,37 @@ async fn marked(db: &Database, id: RepositoryId) -> Result<Vec<PendingPrune>> {
     .await
 }
 
+/// Returns the error of the last attempt of `step` that started at `since` or later, if it failed.
+pub async fn last_error(
+    db: &Database,
+    id: RepositoryId,
+    step: Step,
+    since: Timestamp,
+) -> Result<Option<String>> {
+    let sql = r"/* prunes::last_error */
+        SELECT CASE WHEN outcome = 'failed' THEN message END
+          FROM attempt_history
+         WHERE repository_id = $1
+           AND finished_at >= $2
+           AND started_at + 0 >= $2
+           AND step || '' = $3
+         ORDER BY finished_at DESC
+         LIMIT 1";
+    let last: Option<Option<String>> =
+        db.read(sql).bind(id).bind(since).bind(step.as_str()).optional_scalar().await?;
+    Ok(last.flatten())
+}
+
+/// Makes the findings of `goals` due at once, although the attempts of an earlier purge failed.
+pub async fn retry(db: &Database, id: RepositoryId, goals: &[String]) -> Result<()> {
+    retry_conflicts(|| async {
+        let mut tx = Tx::begin(db).await?;
+        scrubs::clear_backoff(&mut tx, id, goals).await?;
+        tx.commit().await
+    })
+    .await
+}
+
 /// What the latest request means for the backup store. Both are false if backups are disabled.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, sqlx_macros::FromRow)]
 pub struct BackupProgress {

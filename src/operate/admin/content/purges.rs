@@ -1,7 +1,7 @@
-//! Operations that request a purge of unreachable objects and report its progress.
+//! Operations that request a purge of unreachable objects or LFS objects, and report its progress.
 
 use crate::change::{Change, changed, unchanged};
-use crate::content::forks;
+use crate::content::{forks, lfs};
 use crate::error::AdminError;
 use crate::gate;
 use crate::liveness::HEARTBEAT_TIMEOUT;
@@ -10,9 +10,10 @@ use crate::lookup::find_repository;
 use crate::state::Admin;
 use crate::validate::reason;
 use serde_json::json;
+use std::collections::BTreeSet;
 use trued_api_types::{
-    ChangeResponse, PendingFileserver, PendingWorker, PurgeProgress, PurgeUnreachableRequest,
-    UnpurgedFork,
+    ChangeResponse, PendingFileserver, PendingWorker, PurgeLfsRequest, PurgeLfsResponse,
+    PurgeProgress, PurgeUnreachableRequest, UnpurgedFork,
 };
 use trued_db::reconcile::recovery_hold;
 use trued_db::report::rows::PendingPruneState;
@@ -22,6 +23,7 @@ use trued_model::audit::AuditAction;
 use trued_model::goal::GoalEvent;
 use trued_model::humanize::{format_count, format_duration};
 use trued_model::id::RepositoryId;
+use trued_model::lfs::LfsState;
 use trued_model::operator::Operator;
 use trued_model::step::Step;
 use trued_model::write_gate::Purge;
@@ -124,6 +126,9 @@ pub async fn progress(admin: &Admin, name: String) -> Result<PurgeProgress, Admi
         .collect();
     let backups = prunes::backup_progress(&admin.db, id).await?;
     let backup_chains = prunes::earlier_chains(&admin.db, id, Before::LastRequest).await?;
+    let backup_error = prunes::last_error(&admin.db, id, Step::ExpireBackups, last.requested_at)
+        .await?
+        .filter(|_| !backup_chains.is_empty());
     let forks = repositories::descendants(&admin.db, id, forks::MAX_COUNTED)
         .await?
         .into_iter()
@@ -135,6 +140,7 @@ pub async fn progress(admin: &Admin, name: String) -> Result<PurgeProgress, Admi
         remaining,
         unfinished_forks,
         backup_chains,
+        backup_error,
         deletes_backups: backups.deletes_chains,
         awaits_backup: backups.awaits_chain,
         workers: pending_workers(admin, id).await?,
@@ -156,6 +162,40 @@ async fn pending_workers(
         (is_up || pending.may_have_copy).then_some(PendingWorker { worker: pending.worker, state })
     });
     Ok(pending.collect())
+}
+
+/// Runs [`lfs::purge`], and reports the objects whose deletion no worker has confirmed yet. Only
+/// workers reach the backup store.
+pub async fn purge_lfs(
+    admin: &Admin,
+    operator: Operator,
+    name: String,
+    request: PurgeLfsRequest,
+) -> Result<PurgeLfsResponse, AdminError> {
+    let db = &admin.db;
+    let mut remaining: BTreeSet<_> = request.oids.iter().cloned().collect();
+    let ChangeResponse { message, changed } =
+        Box::pin(lfs::purge(admin, operator, name.clone(), request)).await?;
+    let id = find_repository(admin, &name).await?.id;
+    if changed {
+        prunes::retry(db, id, &goals_with_step(admin, Step::ReconcileLfs)).await?;
+        admin.trigger.raise(GoalEvent::LfsChanged);
+    }
+
+    let oids = remaining.iter().cloned().collect();
+    let mut purged_at = None;
+    for record in trued_db::storage::lfs::find(db, id, oids).await? {
+        if record.state == LfsState::Purged {
+            remaining.remove(&record.oid);
+        } else if record.state == LfsState::Purging {
+            purged_at = purged_at.max(Some(record.checked_at));
+        }
+    }
+    let error = match purged_at {
+        Some(since) => prunes::last_error(db, id, Step::ReconcileLfs, since).await?,
+        None => None,
+    };
+    Ok(PurgeLfsResponse { message, changed, remaining: remaining.into_iter().collect(), error })
 }
 
 /// Refuses to undo a push that precedes the last purge, even if the objects still exist: the undo

@@ -112,6 +112,8 @@ pub enum RepoSubcommand {
     ]))]
     PurgeUnreachable(PurgeUnreachableArgs),
     /// Permanently delete Git LFS objects from a repository and its backups.
+    ///
+    /// Waits until every copy is deleted. The exit code is 3 if a store keeps one.
     #[command(after_help = examples(&[
         "trued repo purge-lfs team/site OID --reason 'leaked key' --dry-run",
     ]))]

@@ -5,6 +5,7 @@ use super::{StepContext, StepResult};
 use crate::outcome::StepOutcome;
 use trued_backup::{BackupError, RepositoryBackup, if_usable};
 use trued_db::storage::backups::{self, Chain};
+use trued_db::storage::prunes::{self, Before};
 use trued_model::units::format_rounded_size;
 
 pub(super) async fn run(step: StepContext<'_>) -> StepResult {
@@ -28,6 +29,10 @@ pub(super) async fn run(step: StepContext<'_>) -> StepResult {
     freed += backup.collect_garbage(db.now().await? - GARBAGE_AGE).await?;
     if !is_live {
         freed += backup.delete_remains().await?;
+    }
+    // A purge is complete once no chain predates it, so the last one stands for all old versions.
+    if prunes::earlier_chains(db, backup.id, Before::LastRequest).await? == [chain] {
+        backup.delete_old_versions().await?;
     }
     backups::finish_expiry(db, backup.id, chain).await?;
     let message =

@@ -3,6 +3,7 @@
 
 use super::backup::open_if_enabled;
 use super::lfs::{RepositoryLfs, StoreErrors, wait_for_store};
+use super::progress::progress_reporter;
 use super::{StepContext, StepResult};
 use crate::outcome::StepOutcome;
 use trued_db::storage::lfs;
@@ -11,7 +12,7 @@ use trued_model::humanize::format_count;
 use trued_model::lfs::LfsState;
 use trued_model::write_gate::LfsWrite;
 use trued_object_store::StoreError;
-use trued_object_store::lfs::{LfsDirectory, LfsOid};
+use trued_object_store::lfs::{LfsDirectory, LfsListing, LfsOid};
 
 pub(super) async fn run(step: StepContext<'_>) -> StepResult {
     let StepContext { worker, control, .. } = step;
@@ -34,10 +35,11 @@ pub(super) async fn run(step: StepContext<'_>) -> StepResult {
     // The comparisons pass over an object that a store refuses to delete. Its purge is not
     // complete, which fails this attempt once the other objects have been repaired.
     let mut refusal = None;
+    let mut stores = vec![(&live, &live_listing)];
+    stores.extend(backup.as_ref().map(|(directory, listing)| (directory, listing)));
+    let progress = progress_reporter(control, "purging LFS objects");
     for (oid, record) in &purging {
-        let live_copy = live_listing.sizes.contains_key(oid).then_some(&live);
-        let backup_copy = backup.as_ref().filter(|(_, listing)| listing.sizes.contains_key(oid));
-        match delete_copies(*oid, [live_copy, backup_copy.map(|(directory, _)| directory)]).await {
+        match delete_copies(*oid, &stores, &|| progress(0)).await {
             Ok(()) => {
                 lfs::record_states(lfs.db(), lfs.id, &[(record, LfsState::Purged)]).await?;
             }
@@ -87,10 +89,21 @@ pub(super) async fn run(step: StepContext<'_>) -> StepResult {
     Ok(StepOutcome::succeeded(message))
 }
 
-async fn delete_copies(oid: LfsOid, copies: [Option<&LfsDirectory>; 2]) -> Result<(), StoreError> {
-    for copy in copies {
-        let Some(directory) = copy else { continue };
-        directory.delete(oid).await?;
+/// A store that refuses does not keep the next one from deleting its copy.
+async fn delete_copies(
+    oid: LfsOid,
+    stores: &[(&LfsDirectory, &LfsListing)],
+    progress: &(dyn Fn() + Send + Sync),
+) -> Result<(), StoreError> {
+    let mut result = Ok(());
+    for (directory, listing) in stores {
+        let deleted = async {
+            if listing.sizes.contains_key(&oid) {
+                directory.delete(oid).await?;
+            }
+            directory.delete_old_versions(oid, progress).await
+        };
+        result = result.and(deleted.await);
     }
-    Ok(())
+    result
 }

@@ -119,6 +119,15 @@ impl LfsDirectory {
         self.store.delete(&self.key(oid)).await
     }
 
+    /// Completes a purge. See [`Store::delete_old_versions`].
+    pub async fn delete_old_versions(
+        &self,
+        oid: LfsOid,
+        progress: &(dyn Fn() + Send + Sync),
+    ) -> Result<(), StoreError> {
+        self.store.delete_old_versions(&self.key(oid), progress).await
+    }
+
     fn key(&self, oid: LfsOid) -> String {
         format!("{}/{oid}", self.prefix)
     }

@@ -125,6 +125,48 @@ async fn a_bucket_that_keeps_objects_is_available_and_says_so() {
 }
 
 #[tokio::test]
+async fn only_the_old_versions_below_a_prefix_are_deleted() {
+    let (store, bucket) = serve().await;
+    bucket.state().is_versioned = true;
+    for key in ["a", "a/b", "a/c", "a/current", "a.other"] {
+        store.put(key, "first".into()).await.unwrap();
+        store.put(key, "second".into()).await.unwrap();
+    }
+    for key in ["a", "a/b", "a/c"] {
+        store.delete(key).await.unwrap();
+    }
+
+    bucket.state().rejects_version_deletions = Some(StatusCode::FORBIDDEN);
+    let refused = store.delete_old_versions("a", &|| ()).await.unwrap_err();
+    assert!(matches!(refused, StoreError::DeletionRefused { .. }), "{refused:?}");
+    assert!(refused.to_string().contains("it keeps 7"), "{refused}");
+
+    bucket.state().rejects_version_deletions = None;
+    store.delete_old_versions("a", &|| ()).await.unwrap();
+    let kept: Vec<_> = bucket.state().old_versions.keys().map(|(key, _)| key.clone()).collect();
+    assert_eq!(kept, ["prefix/a.other"]);
+    assert!(store.has("a/current", b"second").await.unwrap());
+}
+
+#[tokio::test]
+async fn a_bucket_must_list_its_versions_only_if_it_is_versioned() {
+    for status in [StatusCode::FORBIDDEN, StatusCode::NOT_IMPLEMENTED] {
+        let (store, bucket) = serve().await;
+        bucket.state().rejects_version_listings = Some(status);
+        store.delete_old_versions("a", &|| ()).await.unwrap();
+
+        bucket.state().is_versioned = true;
+        let refused = store.delete_old_versions("a", &|| ()).await.unwrap_err();
+        assert!(refused.to_string().contains("s3:ListBucketVersions"), "{refused}");
+    }
+
+    let (store, bucket) = serve().await;
+    bucket.state().rejects_version_listings = Some(StatusCode::SERVICE_UNAVAILABLE);
+    let failed = store.delete_old_versions("a", &|| ()).await;
+    assert!(matches!(failed, Err(StoreError::Unavailable(_))), "{failed:?}");
+}
+
+#[tokio::test]
 async fn reading_a_missing_key_takes_one_request() {
     let (store, bucket) = serve().await;
     assert!(!store.has("a", b"").await.unwrap());

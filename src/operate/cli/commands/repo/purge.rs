@@ -1,15 +1,16 @@
-//! `trued repo purge-unreachable`, which also reports the copies that remain, and `purge-lfs`.
+//! `trued repo purge-unreachable` and `purge-lfs`, which also report the copies that remain.
 
 use crate::args::{ChangeArgs, GlobalArgs};
 use crate::client::ApiClient;
 use crate::confirm::confirm_by_name;
-use crate::deadline::Deadline;
+use crate::deadline::{self, Deadline};
 use crate::failure::{CliError, Exit};
 use crate::output;
 use clap::Args;
+use std::ops::ControlFlow;
 use std::time::Duration;
 use trued_api_types::{
-    GetPurgeProgress, PurgeLfs, PurgeLfsRequest, PurgeProgress, PurgeUnreachable,
+    GetPurgeProgress, PurgeLfs, PurgeLfsRequest, PurgeLfsResponse, PurgeProgress, PurgeUnreachable,
     PurgeUnreachableRequest,
 };
 use trued_db::report::rows::PendingPruneState;
@@ -55,6 +56,9 @@ pub struct PurgeLfsArgs {
     /// Skip the confirmation prompt.
     #[arg(long)]
     pub yes: bool,
+    /// Stop waiting after this time, with exit code 6. The purge continues.
+    #[arg(long, default_value = "5m", value_parser = value::duration, value_name = "DURATION")]
+    pub timeout: Duration,
     #[command(flatten)]
     pub change: ChangeArgs,
 }
@@ -104,14 +108,43 @@ pub(super) async fn run_lfs(global: &GlobalArgs, args: PurgeLfsArgs) -> anyhow::
     let reason = args.change.required_reason("purging objects")?;
 
     let client = ApiClient::new(global)?;
-    let mut request = PurgeLfsRequest { oids: args.oids, reason, dry_run: true };
-    let mut response = client.call_with(PurgeLfs::new(&args.name), &request).await?;
-    if !args.change.dry_run {
-        confirm_by_name(&args.name, &response.message, args.yes)?;
-        request.dry_run = false;
-        response = client.call_with(PurgeLfs::new(&args.name), &request).await?;
+    let name = args.name.as_str();
+    // A dry run provides the prompt, and later the progress.
+    let dry_run = PurgeLfsRequest { oids: args.oids, reason, dry_run: true };
+    let preview = client.call_with(PurgeLfs::new(name), &dry_run).await?;
+    if args.change.dry_run {
+        output::print_value(global.output, &preview, || preview.message.clone())?;
+        return Ok(Exit::Done);
     }
-    output::print_change(global.output, &response)
+    confirm_by_name(name, &preview.message, args.yes)?;
+    let request = PurgeLfsRequest { dry_run: false, ..dry_run.clone() };
+    let response = client.call_with(PurgeLfs::new(name), &request).await?;
+    eprintln!("{}", response.message);
+
+    let check = || async {
+        let progress = client.call_with(PurgeLfs::new(name), &dry_run).await?;
+        if progress.remaining.is_empty() || progress.error.is_some() {
+            return Ok(ControlFlow::Break(progress));
+        }
+        let objects = format_count(progress.remaining.len(), "LFS object");
+        Ok(ControlFlow::Continue(format!("a store may still have {objects}")))
+    };
+    let progress = deadline::poll(name, Deadline::after(Some(args.timeout)), check).await?;
+    let result =
+        PurgeLfsResponse { message: render_lfs(name, &progress), changed: true, ..progress };
+    output::print_value(global.output, &result, || result.message.clone())?;
+    Ok(if result.remaining.is_empty() { Exit::Done } else { Exit::Open })
+}
+
+fn render_lfs(name: &str, progress: &PurgeLfsResponse) -> String {
+    let Some(error) = &progress.error else {
+        return format!("{name}: the LFS objects were deleted from the LFS store and the backups");
+    };
+    format!(
+        "{name}: not finished; a store may still have {}\n  the last attempt failed: {error}\n  \
+         the repair retries; repeat this command to check",
+        progress.remaining.join(", ")
+    )
 }
 
 /// Whether waiting can change the result. `counts_backups` is set if the exit code depends on them.
@@ -220,7 +253,11 @@ fn render_backups(name: &str, progress: &PurgeProgress) -> Vec<String> {
     } else {
         format!("  `trued repo purge-unreachable {name} --backups` deletes them before they expire")
     };
-    vec![format!("backup chains that may still hold the objects: {}", chains.join(", ")), fate]
+    let mut lines =
+        vec![format!("backup chains that may still hold the objects: {}", chains.join(", ")), fate];
+    let error = progress.backup_error.as_ref();
+    lines.extend(error.map(|error| format!("  the last attempt to delete one failed: {error}")));
+    lines
 }
 
 #[cfg(test)]
@@ -242,6 +279,7 @@ mod tests {
             remaining: vec![queued],
             unfinished_forks: Vec::new(),
             backup_chains: Vec::new(),
+            backup_error: None,
             deletes_backups: false,
             awaits_backup: false,
             workers: Vec::new(),
