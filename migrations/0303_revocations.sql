@@ -1,8 +1,9 @@
--- Every credential that was ever revoked. Rows are never changed or deleted. Fileservers keep a
--- signed copy of each, from which a database that has gone back gets it again.
+-- Every credential that was ever revoked, and the creation of each token and SSH key. Rows are never
+-- changed or deleted. Fileservers keep a signed copy of each, from which a database that has gone
+-- back gets it again.
 CREATE TABLE revocations (
     number     BIGINT PRIMARY KEY,  -- position in the order of commits, from 1
-    kind       TEXT NOT NULL,       -- api, git, join, ssh-key, component, component-key or rotation
+    kind       TEXT NOT NULL,       -- api, git, join, ssh-key, component, component-key, rotation or creation
     name       TEXT NOT NULL,       -- token name, SSH key fingerprint or component ID
     created_at BIGINT,              -- creation time of the token or SSH key
     role       TEXT,                -- role of a revoked component

@@ -26,6 +26,11 @@ fn log(fleet: &TestFleet, number: usize) -> String {
     std::fs::read_to_string(log_path(fleet, number)).unwrap_or_default()
 }
 
+/// Returns the line of a log that revokes this token.
+fn revocation<'a>(log: &'a str, name: &str) -> Option<&'a str> {
+    log.lines().find(|line| line.contains("\"token\"") && line.contains(&format!("\"{name}\"")))
+}
+
 fn create_git_token(fleet: &TestFleet, name: &str) -> String {
     let command = ["token", "create", name, "--kind", "git", "--user", "ann", "--read", "**"];
     fleet.run_ok(&command).trim().to_owned()
@@ -70,18 +75,31 @@ fn is_trusted(fleet: &TestFleet, number: usize, client: &Credentials) -> bool {
     runtime.expect("runtime").block_on(call).is_ok()
 }
 
+fn start_with_standby(directory: &Path, primary: &PostgresServer) -> (TestFleet, PostgresServer) {
+    let dir = directory.join("fleet");
+    std::fs::create_dir(&dir).expect("create directory");
+    let standby = primary.standby(directory, &["hot_standby=on"]);
+    let url =
+        format!("postgres://postgres@127.0.0.1:{},127.0.0.1:{}/trued", primary.port, standby.port);
+    (TestFleet::start(&dir, &url, 3, SETTINGS), standby)
+}
+
+fn wait_until_replayed(primary: &PostgresServer, standby: &PostgresServer) {
+    let position = primary.query("postgres", "SELECT pg_current_wal_lsn()");
+    wait_until("the standby has the credentials", secs(30), || {
+        let replayed = format!("SELECT pg_last_wal_replay_lsn() >= '{position}'");
+        if standby.query("postgres", &replayed) == "t" { Ok(()) } else { Err(position.clone()) }
+    });
+}
+
 #[test]
 fn revocations_survive_a_failover_to_a_lagging_standby() {
     let directory = tempfile::tempdir().expect("create directory");
     let Some(mut primary) = PostgresServer::start(directory.path(), &[]) else {
         return trued_testkit::skip("no PostgreSQL server is installed");
     };
-    let dir = directory.path().join("fleet");
-    std::fs::create_dir(&dir).expect("create directory");
-    let mut standby = primary.standby(directory.path(), &["hot_standby=on"]);
-    let url =
-        format!("postgres://postgres@127.0.0.1:{},127.0.0.1:{}/trued", primary.port, standby.port);
-    let mut fleet = TestFleet::start(&dir, &url, 3, SETTINGS);
+    let (mut fleet, mut standby) = start_with_standby(directory.path(), &primary);
+    let dir = fleet.directory.clone();
     let router = fleet.add_router("rt-1", &[]).git;
     fleet.run_ok(&["repo", "create", "site"]);
     let can_read = |token: &str| {
@@ -97,18 +115,14 @@ fn revocations_survive_a_failover_to_a_lagging_standby() {
     fleet.run_ok(&["ssh-key", "add", "ann", key_file.to_str().expect("text"), "--read", "**"]);
     let worker = fleet.run_ok(&["component", "add", "worker", "wrk-2"]);
     let worker: Credentials = serde_json::from_str(&worker).expect("JSON");
-    let position = primary.query("postgres", "SELECT pg_current_wal_lsn()");
-    wait_until("the standby has the credentials", secs(30), || {
-        let replayed = format!("SELECT pg_last_wal_replay_lsn() >= '{position}'");
-        if standby.query("postgres", &replayed) == "t" { Ok(()) } else { Err(position.clone()) }
-    });
+    wait_until_replayed(&primary, &standby);
     standby.stop();
 
     let old_router = rotate(&fleet, "rt-1");
     fleet.restart_router(1);
     wait_until_rotated(&fleet);
     let printed = revoke(&fleet, &["token", "revoke", "api"]);
-    assert!(!printed.contains("fs-") && log(&fleet, 3).contains("\"api\""), "{printed}");
+    assert!(!printed.contains("fs-") && revocation(&log(&fleet, 3), "api").is_some(), "{printed}");
     fleet.agents[2].kill();
     let printed = revoke(&fleet, &["token", "revoke", "leaked"]);
     assert!(printed.contains("not yet stored on fs-3;"), "{printed}");
@@ -122,7 +136,7 @@ fn revocations_survive_a_failover_to_a_lagging_standby() {
     let created_at = |name: &str| {
         primary.query("trued", &format!("SELECT created_at FROM tokens WHERE name = '{name}'"))
     };
-    let line = honest.lines().find(|line| line.contains("leaked")).expect("stored");
+    let line = revocation(&honest, "leaked").expect("stored");
     let altered =
         line.replace("leaked", "kept").replace(&created_at("leaked"), &created_at("kept"));
     std::fs::write(log_path(&fleet, 3), format!("{altered}\n")).expect("written");
@@ -151,6 +165,32 @@ fn revocations_survive_a_failover_to_a_lagging_standby() {
             |number| [&worker, &old_router].iter().any(|key| is_trusted(&fleet, number, key));
         (1..=3).find(|number| trusts(*number)).map_or(Ok(()), |number| Err(format!("fs-{number}")))
     });
+}
+
+#[test]
+#[ignore = "runs with --full"]
+fn status_reports_a_failover_that_lost_only_a_token() {
+    let directory = tempfile::tempdir().expect("create directory");
+    let Some(mut primary) = PostgresServer::start(directory.path(), &[]) else {
+        return trued_testkit::skip("no PostgreSQL server is installed");
+    };
+    let (fleet, mut standby) = start_with_standby(directory.path(), &primary);
+    create_git_token(&fleet, "kept");
+    wait_until_replayed(&primary, &standby);
+    standby.stop();
+    let lost = create_git_token(&fleet, "lost");
+    let status = || output_text(&fleet.run(&["status"]));
+    assert!(!status().contains("GOALS_UNCONFIRMED"), "{}", status());
+
+    primary.stop();
+    standby.launch();
+    standby.promote();
+    wait_until("status reports the loss", secs(45), || {
+        let status = status();
+        if status.contains("GOALS_UNCONFIRMED") { Ok(()) } else { Err(status) }
+    });
+    assert_eq!(valid_tokens(&fleet), Some(vec!["kept".to_owned()]));
+    assert!(!log(&fleet, 1).contains(&lost));
 }
 
 fn copy_database(from: &Path, to: &Path) {

@@ -8,7 +8,6 @@ pub mod credentials;
 pub mod dashboards_role;
 pub mod goals_role;
 pub mod recovery_key;
-pub mod revocation_cursors;
 pub mod revocations;
 pub mod secrets;
 pub mod sessions;

@@ -16,4 +16,5 @@ pub mod programs;
 pub mod recovery_hold;
 pub mod repository_state;
 pub mod revisions;
+pub mod revocation_cursors;
 pub mod scans;

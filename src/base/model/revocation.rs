@@ -3,6 +3,8 @@
 //! They form a set that only grows, so copies merge by union, in any order. Each names one issue of
 //! a credential, and never affects a later one with the same name. None contains a secret or the
 //! hash of one, because every fileserver stores them.
+//!
+//! The set also has the creation of each token and SSH key, so that their loss can be noticed.
 
 use serde::{Deserialize, Serialize};
 
@@ -41,18 +43,29 @@ pub enum Revocation {
         key: PublicKey,
         successor: PublicKey,
     },
+    /// Ends nothing. A database that lacks it has lost the token or SSH key with this name or
+    /// fingerprint.
+    #[serde(rename = "nothing")]
+    Creation {
+        name: String,
+        created_at: Timestamp,
+    },
 }
 
 impl Revocation {
     /// Returns the token's name, the SSH key's fingerprint or the component's ID.
     pub fn name(&self) -> &str {
         match self {
-            Self::Token { name, .. } => name,
+            Self::Token { name, .. } | Self::Creation { name, .. } => name,
             Self::SshKey { fingerprint, .. } => fingerprint,
             Self::Component { id, .. }
             | Self::ComponentKey { id, .. }
             | Self::Rotation { id, .. } => id,
         }
+    }
+
+    pub const fn is_creation(&self) -> bool {
+        matches!(self, Self::Creation { .. })
     }
 }
 

@@ -173,7 +173,7 @@ pub(crate) fn endpoints() -> Vec<Endpoint> {
         }
         TokenOperation {
             ListTokens => tokens::list,
-            CreateToken => tokens::create,
+            CreateToken => tokens::create_and_deliver,
             RevokeToken => tokens::revoke,
         }
         TrafficOperation {

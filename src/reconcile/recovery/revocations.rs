@@ -10,8 +10,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::StreamExt as _;
-use trued_db::access::revocation_cursors::{self, Cursor, Exchange};
 use trued_db::access::revocations::{self, NumberedRevocation};
+use trued_db::reconcile::revocation_cursors::{self, Cursor, Exchange};
 use trued_db::topology::fileservers;
 use trued_db::{Database, DatabaseError};
 use trued_model::fleet::Fileserver;
@@ -161,7 +161,11 @@ impl RevocationDistributor {
                 Target::Collected => Vec::new(),
                 Target::Stored(_) => revocations::after(db, cursor.sent).await?,
             };
-            let request = RevocationExchange { append: self.sign(&sent)?, after: cursor.read };
+            let request = RevocationExchange {
+                append: self.sign(&sent)?,
+                revokes_nothing: sent.iter().all(|row| row.revocation.is_creation()),
+                after: cursor.read,
+            };
             let call = calls::ExchangeRevocations;
             let page = self.agents.call(call, agent, scope::Fileserver, &request).await?;
 
@@ -192,7 +196,7 @@ impl RevocationDistributor {
                 tracing::warn!(
                     fileserver.name = fileserver,
                     count,
-                    "applied revocations that the database had lost"
+                    "merged entries of the revocation log that the database had lost"
                 );
             }
 

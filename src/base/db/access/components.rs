@@ -103,7 +103,7 @@ async fn registered_keys(tx: &mut Tx, id: &str) -> Result<Option<ComponentKeys>>
 }
 
 /// Makes a component's row agree with the recorded revocations.
-pub(super) async fn apply_revocations(tx: &mut Tx, id: &str) -> Result<()> {
+pub(crate) async fn apply_revocations(tx: &mut Tx, id: &str) -> Result<()> {
     let recorded = revocations::named_in(tx, id).await?;
     if recorded.is_empty() {
         return Ok(());
@@ -129,7 +129,7 @@ pub(super) async fn apply_revocations(tx: &mut Tx, id: &str) -> Result<()> {
 }
 
 /// Adds a revoked component that the database does not know, so that its ID is not reused.
-pub(super) async fn reserve_id(tx: &mut Tx, id: &str, role: Role, key: PublicKey) -> Result<()> {
+pub(crate) async fn reserve_id(tx: &mut Tx, id: &str, role: Role, key: PublicKey) -> Result<()> {
     // Without a `WHERE` clause, SQLite would parse `ON CONFLICT` as a join condition.
     let sql = r"/* components::reserve_id */
         INSERT INTO components (id, role, name, public_key, created_at, revoked_at)

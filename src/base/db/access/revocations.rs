@@ -1,7 +1,8 @@
 //! The set of all [revocations](trued_model::revocation), numbered in the order of their commits.
 //!
-//! A change that ends a credential records it here in the same transaction. Authentication reads
-//! only the credential's own row, so a revocation from a fileserver is applied when it is merged.
+//! A change that ends a credential, or creates a token or SSH key, records that here in the same
+//! transaction. Authentication reads only the credential's own row, so a revocation from a
+//! fileserver is applied when it is merged.
 
 use trued_model::Timestamp;
 use trued_model::grant::Role;
@@ -55,6 +56,7 @@ impl Row {
                 Revocation::ComponentKey { id: name, key: key?, successor: successor? }
             }
             "rotation" => Revocation::Rotation { id: name, key: key?, successor: successor? },
+            "creation" => Revocation::Creation { name, created_at: created_at? },
             token => Revocation::Token { kind: token.parse().ok()?, name, created_at: created_at? },
         })
     }
@@ -83,7 +85,7 @@ pub async fn after(db: &Database, number: i64) -> Result<Vec<NumberedRevocation>
 }
 
 /// Returns whether these consecutive revocations still have their numbers.
-pub(super) async fn are_unchanged(tx: &mut Tx, rows: &[NumberedRevocation]) -> Result<bool> {
+pub(crate) async fn are_unchanged(tx: &mut Tx, rows: &[NumberedRevocation]) -> Result<bool> {
     let Some(first) = rows.first() else { return Ok(true) };
     Ok(fetch_page(tx.query(AFTER), first.number - 1, rows.len()).await? == rows)
 }
@@ -103,7 +105,7 @@ pub(crate) async fn named_in(tx: &mut Tx, name: &str) -> Result<Vec<Revocation>>
 }
 
 /// Like [`named_in`], for several names.
-pub(super) async fn with_names(tx: &mut Tx, names: Vec<String>) -> Result<Vec<Revocation>> {
+pub(crate) async fn with_names(tx: &mut Tx, names: Vec<String>) -> Result<Vec<Revocation>> {
     fetch_named(tx.query(NAMED), names).await
 }
 
@@ -147,6 +149,9 @@ impl RevocationLock {
             }
             Revocation::Rotation { key, successor, .. } => {
                 ("rotation", None, None, Some(key), Some(successor))
+            }
+            Revocation::Creation { created_at, .. } => {
+                ("creation", Some(created_at), None, None, None)
             }
         };
         tx.query(

@@ -13,8 +13,7 @@ use super::revocations::RevocationLock;
 use crate::engine::transaction::{Transactional, Tx};
 use crate::{Database, DatabaseError, Result};
 
-/// Maximum number of keys that have not expired. The limit is deliberately approximate: on
-/// PostgreSQL, concurrent inserts do not count each other and can exceed it.
+/// Maximum number of keys that have not expired.
 const MAX_KEYS: i64 = 100_000;
 
 #[derive(Debug, Clone, PartialEq, Eq, sqlx_macros::FromRow)]
@@ -52,6 +51,7 @@ pub struct NewSshKey<'a> {
 pub async fn add(db: &dyn Transactional, new: &NewSshKey<'_>) -> Result<()> {
     let SshPublicKey { fingerprint, algorithm, comment } = new.key;
     let mut tx = Tx::begin(db).await?;
+    let lock = RevocationLock::acquire(&mut tx).await?;
     tx.query(
         r"/* ssh_keys::delete_expired */
           DELETE FROM ssh_keys
@@ -62,7 +62,7 @@ pub async fn add(db: &dyn Transactional, new: &NewSshKey<'_>) -> Result<()> {
     .execute()
     .await?;
 
-    let added = tx
+    let created_at: Option<Timestamp> = tx
         .query(
             r"/* ssh_keys::add */
               INSERT INTO ssh_keys
@@ -73,7 +73,8 @@ pub async fn add(db: &dyn Transactional, new: &NewSshKey<'_>) -> Result<()> {
                WHERE (SELECT count(*)
                         FROM ssh_keys
                        WHERE expires_at IS NULL OR expires_at > clock.now) < $8
-                  ON CONFLICT (fingerprint) DO NOTHING",
+                  ON CONFLICT (fingerprint) DO NOTHING
+              RETURNING created_at",
         )
         .bind(fingerprint)
         .bind(algorithm)
@@ -83,9 +84,11 @@ pub async fn add(db: &dyn Transactional, new: &NewSshKey<'_>) -> Result<()> {
         .bind(new.created_by)
         .bind(new.ttl.map(Millis::from))
         .bind(MAX_KEYS)
-        .execute()
+        .optional_scalar()
         .await?;
-    if added > 0 {
+    if let Some(created_at) = created_at {
+        lock.record(&mut tx, &Revocation::Creation { name: fingerprint.clone(), created_at })
+            .await?;
         tx.commit().await?;
         return Ok(());
     }
@@ -172,7 +175,7 @@ pub async fn remove(db: &dyn Transactional, fingerprint: &str) -> Result<bool> {
 }
 
 /// Repeats a removal that the database has lost. A key that was added again stays.
-pub(super) async fn apply_revocation(
+pub(crate) async fn apply_revocation(
     tx: &mut Tx,
     fingerprint: &str,
     created_at: Timestamp,

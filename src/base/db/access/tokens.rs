@@ -108,8 +108,9 @@ pub async fn create(db: &dyn Transactional, new: &NewToken<'_>) -> Result<Option
     check_new(db.unaudited(), kind, new.name).await?;
 
     let mut tx = Tx::begin(db).await?;
+    let lock = RevocationLock::acquire(&mut tx).await?;
     // Without a `WHERE` clause, SQLite would parse `ON CONFLICT` as a join condition.
-    let created: Option<Option<Timestamp>> = tx
+    let created: Option<(Timestamp, Option<Timestamp>)> = tx
         .query(
             r"/* tokens::create */
               INSERT INTO tokens (kind, name, hash, scope, created_at, created_by, expires_at)
@@ -117,7 +118,7 @@ pub async fn create(db: &dyn Transactional, new: &NewToken<'_>) -> Result<Option
                 FROM clock
                WHERE true
                   ON CONFLICT (kind, name) DO NOTHING
-              RETURNING expires_at",
+              RETURNING created_at, expires_at",
         )
         .bind(kind)
         .bind(new.name)
@@ -125,9 +126,10 @@ pub async fn create(db: &dyn Transactional, new: &NewToken<'_>) -> Result<Option
         .bind(Json(new.scope))
         .bind(new.created_by)
         .bind(new.ttl.map(Millis::from))
-        .optional_scalar()
+        .fetch_optional()
         .await?;
-    let expires_at = created.ok_or_else(|| name_taken(kind, new.name))?;
+    let (created_at, expires_at) = created.ok_or_else(|| name_taken(kind, new.name))?;
+    lock.record(&mut tx, &Revocation::Creation { name: new.name.to_owned(), created_at }).await?;
     tx.commit().await?;
     Ok(expires_at)
 }
@@ -245,7 +247,7 @@ pub async fn revoke(db: &dyn Transactional, kind: TokenKind, name: &str) -> Resu
 }
 
 /// Repeats a revocation that the database has lost. A later token with the same name stays valid.
-pub(super) async fn apply_revocation(
+pub(crate) async fn apply_revocation(
     tx: &mut Tx,
     kind: TokenKind,
     name: &str,

@@ -48,14 +48,20 @@ pub async fn require_review(db: &Database) -> Result<()> {
 
 async fn try_require_review(db: &Database) -> Result<()> {
     let mut tx = Tx::begin(db).await?;
+    require_review_in(&mut tx).await?;
+    tx.commit().await
+}
+
+/// Like [`require_review`], within a transaction.
+pub(crate) async fn require_review_in(tx: &mut Tx) -> Result<()> {
     let sql = r"/* recovery_hold::require_review */
         UPDATE fleet_settings
            SET recovery_hold = 'review'
          WHERE id = 1 AND recovery_hold IS NULL";
     if tx.query(sql).execute().await? > 0 {
-        set(&mut tx, RecoveryHold::Review).await?;
+        set(tx, RecoveryHold::Review).await?;
     }
-    tx.commit().await
+    Ok(())
 }
 
 /// Records that the policy of a lost fleet is in force, and that its repositories follow.

@@ -2,6 +2,7 @@
 
 use trued_model::key::PublicKey;
 use trued_model::permissions::Permissions;
+use trued_model::recovery_hold::RecoveryHold;
 use trued_model::revocation::Revocation;
 use trued_model::ssh_key::SshPublicKey;
 use trued_model::token::{GitScope, TokenKind, TokenScope};
@@ -9,8 +10,9 @@ use trued_model::token::{GitScope, TokenKind, TokenScope};
 use super::{component, execute, on_each_engine};
 use crate::Database;
 use crate::access::components::{self, KeyStatus, OldKey};
-use crate::access::revocation_cursors::{self, Cursor, Exchange};
 use crate::access::{revocations, ssh_keys, tokens};
+use crate::reconcile::recovery_hold;
+use crate::reconcile::revocation_cursors::{self, Cursor, Exchange};
 
 const TABLES: [&str; 4] = ["tokens", "ssh_keys", "components", "revocations"];
 
@@ -77,13 +79,32 @@ on_each_engine! {
         revoke(db, "old").await;
         revoke(db, "reused").await;
 
-        let lost = restore(db).await;
+        let mut lost = restore(db).await;
+        lost.retain(|entry| !entry.is_creation());
         issue(db, "reused", 3).await;
         assert_eq!(validity(db, "old", 1).await, [true; 2]);
         assert_eq!(merge(db, &lost).await, 4);
         assert_eq!(merge(db, &lost).await, 0);
         assert_eq!(validity(db, "old", 1).await, [false; 2]);
         assert_eq!(validity(db, "reused", 3).await, [true; 2]);
+    }
+
+    async fn lost_credential_asks_for_a_review_once_and_a_kept_one_never(db) {
+        let hold = async || recovery_hold::current(db).await.unwrap();
+        issue(db, "kept", 1).await;
+        back_up(db).await;
+        merge(db, &restore(db).await).await;
+        assert_eq!(hold().await, None);
+
+        issue(db, "lost", 2).await;
+        let stored = restore(db).await;
+        merge(db, &stored).await;
+        assert_eq!(hold().await, Some(RecoveryHold::Review));
+        assert_eq!(validity(db, "kept", 1).await, [true; 2]);
+
+        execute(db, "UPDATE fleet_settings SET recovery_hold = NULL").await;
+        merge(db, &stored).await;
+        assert_eq!(hold().await, None, "another fileserver's copy repeats the alarm");
     }
 
     async fn lost_changes_of_component_keys_return_in_any_order(db) {

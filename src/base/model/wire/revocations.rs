@@ -21,8 +21,8 @@ pub struct LogPosition {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RevocationLogStatus {
     pub end: LogPosition,
-    /// Time since the last entry was stored, or `None` if the log is empty. Unlike a date, it needs
-    /// no agreement between clocks.
+    /// Time since the last entry that may revoke something was stored, or `None` if there is none.
+    /// Unlike a date, it needs no agreement between clocks.
     pub newest_age: Option<Millis>,
 }
 
@@ -30,6 +30,9 @@ pub struct RevocationLogStatus {
 pub struct RevocationExchange {
     /// Entries to store, each of one line. Those that the log has are skipped.
     pub append: Vec<String>,
+    /// Whether all of them are creations, for which no router must drop its cached credentials.
+    #[serde(default)]
+    pub revokes_nothing: bool,
     /// How far the caller has read.
     pub after: LogPosition,
 }

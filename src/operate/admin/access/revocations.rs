@@ -1,4 +1,4 @@
-//! Stores a committed revocation on the fileservers before the response is sent.
+//! Stores a committed revocation or creation on the fileservers before the response is sent.
 
 use crate::error::AdminError;
 use crate::state::Admin;
@@ -25,6 +25,17 @@ pub(super) async fn store(
     write: impl Future<Output = Result<ChangeResponse, AdminError>>,
 ) -> Result<ChangeResponse, AdminError> {
     Ok(confirm(admin, false, write.await?).await)
+}
+
+/// Runs `write`, which creates a token or SSH key, and then delivers that fact. The credential
+/// works without it, so a fileserver that lacks it is not worth a warning.
+pub(super) async fn store_creation<T>(
+    admin: &Admin,
+    write: impl Future<Output = Result<T, AdminError>>,
+) -> Result<T, AdminError> {
+    let response = write.await?;
+    deliver(admin).await;
+    Ok(response)
 }
 
 /// Runs [`deliver`], except in a dry run, and adds its warning to the response.

@@ -74,7 +74,7 @@ pub async fn add(
         ssh_keys::add(&db, &new).await?;
         Ok(changed(format!("added SSH key {fingerprint} for user {user}")))
     };
-    change.apply(preview, write).await
+    change.apply(preview, revocations::store_creation(admin, write)).await
 }
 
 pub async fn remove(

@@ -3,7 +3,7 @@
 mod request;
 
 use crate::access::{revocations, secret};
-use crate::change::{Change, changed, unchanged};
+use crate::change::{Change, changed, on_one_server, unchanged};
 use crate::error::AdminError;
 use crate::pagination::end_page;
 use crate::state::Admin;
@@ -69,7 +69,22 @@ fn token_details(row: TokenRow) -> TokenDetails {
     }
 }
 
-/// Creates a token. The secret is returned only once.
+/// Like [`create`], and tells the fileservers before it returns.
+pub async fn create_and_deliver(
+    admin: &Admin,
+    operator: Operator,
+    request: CreateTokenRequest,
+) -> Result<CreateTokenResponse, AdminError> {
+    let dry_run = request.dry_run;
+    let created = Box::pin(create(&admin.db, operator, request));
+    if dry_run {
+        return created.await;
+    }
+    on_one_server(&admin.db, revocations::store_creation(admin, created)).await
+}
+
+/// Creates a token. The secret is returned only once. A controller tells the fileservers at their
+/// next heartbeat.
 pub async fn create(
     db: &Database,
     operator: Operator,

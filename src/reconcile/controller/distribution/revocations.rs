@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 
 use tokio::task::{AbortHandle, JoinSet};
-use trued_db::access::revocation_cursors::{self, Cursor};
 use trued_db::access::revocations;
+use trued_db::reconcile::revocation_cursors::{self, Cursor};
 use trued_model::fleet::Fileserver;
 use trued_model::grant::Endpoint;
 use trued_model::wire::LogPosition;

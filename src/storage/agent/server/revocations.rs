@@ -27,7 +27,7 @@ pub(crate) struct RevocationLog {
     path: PathBuf,
     /// Locked during each access. `None` if the file must be read again.
     index: Mutex<Option<Index>>,
-    /// The end of the log and when it last grew, once it has been read.
+    /// The end of the log and when it last gained a revocation, once it has been read.
     summary: Mutex<Option<(LogPosition, Option<Instant>)>>,
 }
 
@@ -36,7 +36,8 @@ struct Index {
     /// For each entry, the offset and the digest of the log at its end.
     ends: Vec<(u64, u64)>,
     hashes: HashSet<[u8; 16]>,
-    grown_at: Option<Instant>,
+    /// After a restart, the last entry counts as a revocation, whatever it is.
+    revoked_at: Option<Instant>,
 }
 
 impl RevocationLog {
@@ -52,8 +53,11 @@ impl RevocationLog {
     }
 
     pub(crate) fn status(&self) -> Option<RevocationLogStatus> {
-        let (end, grown_at) = (*self.summary.lock())?;
-        Some(RevocationLogStatus { end, newest_age: grown_at.map(|at| Millis::from(at.elapsed())) })
+        let (end, revoked_at) = (*self.summary.lock())?;
+        Some(RevocationLogStatus {
+            end,
+            newest_age: revoked_at.map(|at| Millis::from(at.elapsed())),
+        })
     }
 
     /// Durably adds the new entries, and then reads a page.
@@ -70,7 +74,7 @@ impl RevocationLog {
             Some(index) if index.size() == size => index,
             _ => Index::load(&self.path)?,
         };
-        index.append(&self.path, &request.append)?;
+        index.append(&self.path, request)?;
         *self.summary.lock() = Some(index.summary());
         slot.insert(index).page(&self.path, request.after)
     }
@@ -93,7 +97,7 @@ impl Index {
         }
         if !index.ends.is_empty() {
             let now = Instant::now();
-            index.grown_at = Some(now.checked_sub(age).unwrap_or(now));
+            index.revoked_at = Some(now.checked_sub(age).unwrap_or(now));
         }
         Ok(index)
     }
@@ -120,14 +124,14 @@ impl Index {
     }
 
     fn summary(&self) -> (LogPosition, Option<Instant>) {
-        (self.position(self.ends.len()), self.grown_at)
+        (self.position(self.ends.len()), self.revoked_at)
     }
 
     /// After an error, the index no longer describes the file.
-    fn append(&mut self, path: &Path, entries: &[String]) -> io::Result<()> {
+    fn append(&mut self, path: &Path, request: &RevocationExchange) -> io::Result<()> {
         let start = self.size();
         let mut bytes = Vec::new();
-        for entry in entries {
+        for entry in &request.append {
             let line = format!("{entry}\n").into_bytes();
             if !self.hashes.contains(&prefix(&blake3::hash(&line))) {
                 self.push(&line);
@@ -146,7 +150,9 @@ impl Index {
             // Otherwise the next call would find the entries, and take them for durable.
             let _ = file.set_len(start);
         }
-        self.grown_at = Some(Instant::now());
+        if !request.revokes_nothing {
+            self.revoked_at = Some(Instant::now());
+        }
         written
     }
 
@@ -191,7 +197,7 @@ mod tests {
 
     fn exchange(log: &RevocationLog, append: &[&str], after: LogPosition) -> RevocationPage {
         let append = append.iter().map(ToString::to_string).collect();
-        log.exchange(&RevocationExchange { append, after }).unwrap()
+        log.exchange(&RevocationExchange { append, revokes_nothing: false, after }).unwrap()
     }
 
     #[test]
@@ -218,6 +224,20 @@ mod tests {
     }
 
     #[test]
+    fn creation_is_stored_but_not_reported_as_a_revocation() {
+        let directory = tempfile::tempdir().unwrap();
+        let log = RevocationLog::open(&RootLayout::new(directory.path()));
+        let append = vec!["a".to_owned()];
+        let after = LogPosition::default();
+        log.exchange(&RevocationExchange { append, revokes_nothing: true, after }).unwrap();
+        let status = log.status().unwrap();
+        assert_eq!((status.end.entries, status.newest_age), (1, None));
+
+        exchange(&log, &["b"], after);
+        assert!(log.status().unwrap().newest_age.is_some());
+    }
+
+    #[test]
     fn damaged_torn_or_deleted_log_is_noticed_and_filled_again() {
         let directory = tempfile::tempdir().unwrap();
         let layout = RootLayout::new(directory.path());
@@ -238,7 +258,11 @@ mod tests {
         let running = RevocationLog::open(&layout);
         std::fs::remove_file(&path).unwrap();
         assert!(!exchange(&running, &["d"], read).continues);
-        let two_lines = RevocationExchange { append: vec!["e\nf".to_owned()], after: read };
+        let two_lines = RevocationExchange {
+            append: vec!["e\nf".to_owned()],
+            revokes_nothing: false,
+            after: read,
+        };
         running.exchange(&two_lines).unwrap_err();
     }
 }

@@ -11,8 +11,9 @@ use trued_model::recovery_key::KeyId;
 use trued_model::revocation::Revocation;
 use trued_model::wire::LogPosition;
 
-use super::revocations::{self, NumberedRevocation, RevocationLock};
-use super::{components, ssh_keys, tokens};
+use super::recovery_hold;
+use crate::access::revocations::{self, NumberedRevocation, RevocationLock};
+use crate::access::{components, ssh_keys, tokens};
 use crate::engine::transaction::Tx;
 use crate::{Database, Result};
 
@@ -135,6 +136,10 @@ async fn apply(tx: &mut Tx, revocation: &Revocation) -> Result<()> {
         }
         Revocation::ComponentKey { id, .. } | Revocation::Rotation { id, .. } => {
             components::apply_revocations(tx, id).await
+        }
+        Revocation::Creation { name, .. } => {
+            tracing::warn!(name, "the database has lost this token or SSH key; create it again");
+            recovery_hold::require_review_in(tx).await
         }
     }
 }
