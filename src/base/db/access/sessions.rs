@@ -3,17 +3,22 @@
 use std::time::Duration;
 
 use trued_model::Millis;
+use trued_model::clock_state::TOLERANCE;
 use trued_model::operator::Operator;
 
 use super::tokens;
 use crate::engine::transaction::Tx;
 use crate::{Database, Result};
 
+/// How long a session lasts at most.
+pub const SESSION_TTL: Duration = Duration::from_hours(12);
+
 /// Maximum number of sessions per token. Those that expire first are evicted. Concurrent logins can
 /// exceed it until the next login.
 const MAX_SESSIONS_PER_TOKEN: i64 = 100;
 
-/// Returns the operator for the hash of a session cookie, if the session is valid.
+/// Returns the operator for the hash of a session cookie, if the session is valid. One that
+/// expires later than a new one would began under a wrong date, and is not.
 pub async fn authenticate(db: &Database, hash: &[u8; 32]) -> Result<Option<Operator>> {
     let token_hash: Option<Vec<u8>> = db
         .read(
@@ -21,9 +26,10 @@ pub async fn authenticate(db: &Database, hash: &[u8; 32]) -> Result<Option<Opera
               SELECT token_hash
                 FROM sessions
                WHERE hash = $1
-                 AND expires_at > (SELECT now FROM clock)",
+                 AND expires_at - (SELECT now FROM clock) BETWEEN 1 AND $2",
         )
         .bind(hash.as_slice())
+        .bind(Millis::from(SESSION_TTL + TOLERANCE))
         .optional_scalar()
         .await?;
     let Some(token_hash) = token_hash else { return Ok(None) };

@@ -131,8 +131,11 @@ pub fn affected(misdated: Misdated) -> Vec<TimeColumns> {
     }
 }
 
-/// Counts the lifetime of credentials that were created in the future from `now`. They would
-/// otherwise last longer by the clock's error.
+/// Counts the lifetime of credentials and exceptions that were created in the future from `now`.
+/// They would otherwise last longer by the clock's error. Ends all browser sessions, which do not
+/// record their start.
+///
+/// Call it before [`correct_page`], which overwrites the start of an exception.
 pub async fn correct_lifetimes(db: &Database, now: Timestamp) -> Result<()> {
     for sql in [
         r"/* misdated::correct_tokens */
@@ -143,9 +146,16 @@ pub async fn correct_lifetimes(db: &Database, now: Timestamp) -> Result<()> {
           UPDATE ssh_keys
              SET expires_at = $1 + (expires_at - created_at)
            WHERE created_at > $2 AND expires_at > created_at",
+        r"/* misdated::correct_exceptions */
+          UPDATE exceptions
+             SET until = $1 + (until - since), since = $1
+           WHERE since > $2 AND until > since",
     ] {
         db.write(sql).bind(now).bind(now + TOLERANCE).execute().await?;
     }
+    let sql = r"/* misdated::end_sessions */
+        DELETE FROM sessions";
+    db.write(sql).execute().await?;
     Ok(())
 }
 

@@ -5,10 +5,12 @@ use std::time::Duration;
 
 use trued_model::Timestamp;
 use trued_model::clock_state::{Gap, Misdated};
+use trued_model::operator::OperatorRole;
+use trued_model::token::{ApiScope, TokenScope};
 
 use super::{component, execute, on_each_engine};
 use crate::access::component_status::request_failures;
-use crate::access::components;
+use crate::access::{components, sessions, tokens};
 use crate::clock_state;
 use crate::engine::transaction::Tx;
 use crate::reconcile::misdated::{affected, correct_lifetimes, correct_page};
@@ -105,6 +107,38 @@ on_each_engine! {
             correct_lifetimes(db, Timestamp::from_millis(1_000)).await.unwrap();
         }
         let sql = "SELECT expires_at FROM tokens ORDER BY name";
+        let expiries: Vec<i64> = db.read(sql).scalars().await.unwrap();
+        assert_eq!(expiries, [1_500, 9_000_500]);
+    }
+
+    async fn session_from_the_future_does_not_outlast_its_lifetime(db) {
+        let scope = &TokenScope::Api(ApiScope { role: OperatorRole::Admin });
+        let hash = &[1; 32];
+        let token = tokens::NewToken { name: "ann", scope, hash, created_by: "ann", ttl: None };
+        tokens::create(db, &token).await.unwrap();
+        sessions::create(db, hash, &[2; 32], Duration::from_hours(12)).await.unwrap();
+        let is_valid = async || sessions::authenticate(db, &[2; 32]).await.unwrap().is_some();
+        assert!(is_valid().await);
+
+        execute(db, "UPDATE sessions SET expires_at = expires_at + 3600000").await;
+        assert!(!is_valid().await, "it began an hour from now");
+
+        // Two hours later, nothing shows that it began in the future.
+        execute(db, "UPDATE sessions SET expires_at = expires_at - 7200000").await;
+        correct_lifetimes(db, db.now().await.unwrap()).await.unwrap();
+        assert!(!is_valid().await);
+    }
+
+    async fn exception_from_the_future_keeps_only_its_lifetime(db) {
+        let sql = r"
+            INSERT INTO exceptions (kind, target, effect, author, reason, since, until)
+            VALUES ('mute', 'future', '{}', 'ann', '', 9000000, 9000500),
+                   ('mute', 'past', '{}', 'ann', '', 100, 9000500)";
+        execute(db, sql).await;
+        for _ in 0..2 {
+            correct_lifetimes(db, Timestamp::from_millis(1_000)).await.unwrap();
+        }
+        let sql = "SELECT until FROM exceptions ORDER BY target";
         let expiries: Vec<i64> = db.read(sql).scalars().await.unwrap();
         assert_eq!(expiries, [1_500, 9_000_500]);
     }

@@ -10,7 +10,8 @@ use axum::{Extension, Form};
 use serde::Deserialize;
 use std::time::Duration;
 use trued_admin::access::secret;
-use trued_db::access::{sessions, tokens};
+use trued_db::access::sessions::{self, SESSION_TTL};
+use trued_db::access::tokens;
 use trued_model::token::{TokenKind, digest};
 
 /// Response extension that marks the redirect after a failed login.
@@ -18,8 +19,6 @@ use trued_model::token::{TokenKind, digest};
 pub(super) struct LoginFailed;
 
 const COOKIE: &str = "trued_login";
-
-const SESSION_TTL: Duration = Duration::from_hours(12);
 
 #[derive(Debug, Deserialize)]
 pub struct LoginForm {

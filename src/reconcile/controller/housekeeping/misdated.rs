@@ -69,11 +69,14 @@ async fn round(
     }
 
     for misdated in pending {
-        if !correct(shared, lease, &misdated::affected(misdated), misdated, now).await? {
+        if !lease.ensure_held().await {
             break;
         }
         if matches!(misdated, Misdated::Future { .. }) {
             misdated::correct_lifetimes(db, now).await?;
+        }
+        if !correct(shared, lease, &misdated::affected(misdated), misdated, now).await? {
+            break;
         }
         loop {
             let stored = clock_state::read(db).await?;
