@@ -298,6 +298,7 @@ async fn checksum(_: ReplicaPath) -> Json<ChecksumResponse> {
         refs: 1,
         journal_version: 0,
         record_version: 0,
+        has_lfs_objects: false,
     })
 }
 

@@ -15,6 +15,7 @@ pub mod client;
 pub mod clock_state;
 pub mod cron;
 pub mod debug_rule;
+pub mod digest;
 pub mod event;
 pub mod exception;
 pub mod finding;

@@ -19,6 +19,7 @@ pub mod batch;
 pub mod calls;
 pub mod content;
 mod description;
+pub mod lfs;
 pub mod push;
 pub mod query;
 pub mod read;

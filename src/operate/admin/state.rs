@@ -97,7 +97,7 @@ pub struct Admin {
     pub clone_base: String,
     /// Base URL of the routers' SSH servers; empty if not configured.
     pub ssh_base: String,
-    /// The store of Git LFS objects, if configured.
+    /// The store that `lfs.url` names.
     pub lfs: Option<LfsStore>,
     /// Maximum disk utilization for placing new replicas, in percent.
     pub max_utilization: i64,

@@ -162,7 +162,6 @@ async fn run_fleet(
 
     let open_db = open_database(startup, &config, &data);
     let (db, identity) = progress.during("the database to open", open_db).await?;
-    config.lfs.url.get_or_insert_with(|| data.object_store());
     let port = router_sockets.http_port()?;
     let size = options.size();
     let register = startup.retry(|| fleet::prepare(&db, &identity, &data, size, port));

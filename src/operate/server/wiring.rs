@@ -158,10 +158,7 @@ impl ProcessContext {
         credentials: &Credentials,
     ) -> anyhow::Result<PushCoordinator> {
         Ok(PushCoordinator {
-            settings: PushSettings {
-                checks_lfs_pointers: self.lfs_store.is_some(),
-                ..self.config.push.clone()
-            },
+            settings: PushSettings { checks_lfs_pointers: true, ..self.config.push.clone() },
             reconcile_trigger: self.trigger.clone(),
             tasks: shutdown.clone(),
             ..PushCoordinator::for_server(

@@ -32,6 +32,7 @@ files!(
     "last-replicas-safe",
     "lfs-objects-exist",
     "lfs-objects-intact",
+    "lfs-objects-replicated",
     "lfs-objects-scrubbed",
     "lfs-objects-verified",
     "lookups-finish",

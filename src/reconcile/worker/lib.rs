@@ -60,7 +60,7 @@ pub struct Stores {
     pub backup: Option<trued_object_store::Store>,
     /// The last identity marker that this worker found in the backup store, or 0.
     pub backup_marker: Arc<AtomicI64>,
-    /// The LFS store, or `None` if LFS is disabled.
+    /// The store that `lfs.url` names.
     pub lfs: Option<trued_object_store::lfs::LfsStore>,
 }
 

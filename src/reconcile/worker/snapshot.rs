@@ -23,6 +23,8 @@ pub(super) struct RepositorySnapshot {
     /// Epoch of the last closed push. Checksums are fenced up to this epoch, which does not abort
     /// an open push.
     pub(super) fence: i64,
+    /// Whether the database expects the replicas to have LFS objects.
+    pub(super) has_lfs_copies: bool,
 }
 
 /// The agent endpoints of a step.
@@ -52,8 +54,8 @@ impl RepositorySnapshot {
         ];
         let named: Vec<_> = named.into_iter().flatten().collect();
         let Some(state) = repository_state::read(db, id, &named).await? else { return Ok(None) };
-        let RepositoryState { repository, replicas, fileservers, fence } = state;
-        Ok(Some(Self { repository, replicas, fileservers, fence }))
+        let RepositoryState { repository, replicas, fileservers, fence, has_lfs_copies } = state;
+        Ok(Some(Self { repository, replicas, fileservers, fence, has_lfs_copies }))
     }
 
     /// Whether a push has happened since the snapshot was taken, or is in progress.

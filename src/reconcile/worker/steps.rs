@@ -41,6 +41,7 @@ mod catch_up;
 mod compare;
 mod context;
 mod lfs;
+mod lfs_copies;
 mod progress;
 mod redundancy;
 

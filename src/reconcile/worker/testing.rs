@@ -476,6 +476,7 @@ async fn handle_rpc(
                 refs: 1,
                 journal_version: 1,
                 record_version: disks.record_version,
+                has_lfs_objects: false,
             })
             .into_response(),
         },

@@ -372,6 +372,11 @@ async fn spawn_background_tasks(
     monitor.sample(store).await;
     tasks.spawn("inventory-scan", move |stop| Arc::clone(&scanner).run(stop));
 
+    let copies = Arc::clone(&store.lfs);
+    tasks.spawn("lfs-watcher", move |stop| {
+        replica::lfs::watcher::run(Arc::clone(&copies), scan_interval, stop)
+    });
+
     let layout = store.layout.clone();
     let space = Arc::clone(&store.space);
     let epochs = Arc::clone(&agent.epochs);

@@ -9,6 +9,7 @@ mod fetch;
 mod foreign_packs;
 mod fork;
 mod import;
+mod lfs;
 mod manifest;
 pub(crate) mod merging;
 pub(crate) mod paused_git;
@@ -28,6 +29,7 @@ mod verify;
 
 pub use fork::fork;
 pub use import::{import_finish, import_pack};
+pub use lfs::{check_lfs, copy_lfs};
 pub use manifest::{open_file, pin};
 pub use prune::prune;
 pub use quarantine::{list_quarantined, purge, quarantine};

@@ -9,6 +9,7 @@ pub(crate) mod file_checksums;
 pub(crate) mod git;
 pub(crate) mod git_dir;
 pub(crate) mod inventory;
+pub(crate) mod lfs;
 pub(crate) mod loose_refs;
 pub(crate) mod metadata;
 pub(crate) mod object_sizes;

@@ -8,6 +8,7 @@ mod git;
 mod guards;
 mod handler;
 mod imports;
+mod lfs;
 mod metadata;
 mod objects;
 mod operation;
@@ -137,6 +138,14 @@ fn long_calls() -> Vec<Handler> {
         Handler::new(repairs::quarantine),
         Handler::new(repairs::purge),
         Handler::new(objects::lfs_pointers),
+        Handler::new(lfs::list),
+        Handler::new(lfs::upload),
+        Handler::new(lfs::discard),
+        Handler::new(lfs::download),
+        Handler::new(lfs::check),
+        Handler::new(lfs::copy),
+        Handler::new(lfs::link),
+        Handler::new(lfs::purge),
         Handler::new(imports::pack),
         Handler::new(imports::finish),
         Handler::new(imports::fork),

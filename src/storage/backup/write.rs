@@ -7,7 +7,7 @@ use std::time::Duration;
 use trued_git::refs::RefSnapshot;
 use trued_model::{ByteSize, Timestamp};
 use trued_object_store::Digest;
-use trued_object_store::lfs::{LfsCondition, LfsDirectory, LfsObject, LfsOid};
+use trued_object_store::lfs::{LfsCondition, LfsObject, LfsOid, LfsSource};
 use trued_runtime::body::ByteStream;
 use trued_runtime::recovery_key::Purpose;
 
@@ -31,7 +31,7 @@ pub struct NewPoint<'a> {
     /// backup has.
     pub lfs: BTreeSet<LfsOid>,
     /// The source of new LFS objects, or `None` if there is no LFS store or it is unavailable.
-    pub live_lfs: Option<&'a LfsDirectory>,
+    pub live_lfs: Option<&'a dyn LfsSource>,
 }
 
 struct CopiedLfs {
@@ -118,7 +118,7 @@ impl RepositoryBackup {
     async fn copy_lfs_objects(
         &self,
         mut wanted: BTreeSet<LfsOid>,
-        live: Option<&LfsDirectory>,
+        live: Option<&dyn LfsSource>,
         parent: Option<&Manifest>,
     ) -> Result<CopiedLfs, BackupError> {
         let stored = self.lfs().list().await?;
@@ -158,12 +158,16 @@ impl RepositoryBackup {
 
     /// Returns `None` after any failure, because one unreadable object must not keep the Git data
     /// from being backed up. If the backup store is at fault, writing the manifest fails too.
-    async fn copy_lfs_object(&self, live: Option<&LfsDirectory>, oid: LfsOid) -> Option<LfsObject> {
+    async fn copy_lfs_object(
+        &self,
+        live: Option<&dyn LfsSource>,
+        oid: LfsOid,
+    ) -> Option<LfsObject> {
         (self.progress)(0);
         let log = |error: &dyn std::error::Error| {
             tracing::warn!(%oid, %error, "cannot back up an LFS object");
         };
-        let (object, body) = live?.download(oid).await.inspect_err(|error| log(error)).ok()?;
+        let (object, body) = live?.open(oid).await.inspect_err(|error| log(error)).ok()?;
         let key = self.lfs_key(&oid);
         let uploaded = self.store.upload(&key, self.metered(body), Some(object.digest())).await;
         uploaded.inspect_err(|error| log(error)).ok()?;

@@ -4,30 +4,13 @@
 
 mod directory;
 
-pub use directory::{LfsCondition, LfsDirectory, LfsListing};
+pub use directory::{LfsCondition, LfsDirectory, LfsListing, LfsSource};
+pub use trued_model::lfs::{LfsObject, LfsOid};
 
-use crate::{Digest, Sha256Hash, Store, StoreError, StoreUrl, verify};
-use serde::{Deserialize, Serialize};
+use crate::{Digest, Store, StoreError, StoreUrl, verify};
 use trued_model::ByteSize;
 use trued_model::id::RepositoryId;
 use trued_runtime::body::ByteStream;
-
-/// The ID of an LFS object, which is the SHA-256 hash of its content.
-pub type LfsOid = Sha256Hash;
-
-/// An LFS object, as a pointer file or the batch API describes it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct LfsObject {
-    pub oid: LfsOid,
-    pub size: ByteSize,
-}
-
-impl LfsObject {
-    /// Returns the digest that the content must have.
-    pub const fn digest(&self) -> Digest {
-        Digest { sha256: self.oid, size: self.size }
-    }
-}
 
 /// The LFS objects of one fleet. Cheap to clone. For errors, see [`Store`].
 #[derive(Debug, Clone)]

@@ -16,10 +16,10 @@ mod s3_client;
 mod tests;
 mod versions;
 
-pub use digest::{Digest, Sha256Hash, verify};
+pub use digest::verify;
+pub use trued_model::digest::{Digest, Sha256Hash};
 
 use bytes::Bytes;
-use digest::DigestBuilder;
 use directory::Directory;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt as _, TryStreamExt as _};
@@ -40,6 +40,7 @@ use std::time::Duration;
 use tokio::io::AsyncReadExt as _;
 use tokio_util::io::ReaderStream;
 use trued_model::ByteSize;
+use trued_model::digest::DigestBuilder;
 use trued_runtime::body::ByteStream;
 use trued_runtime::http::TrustedRoots;
 use versions::Versions;

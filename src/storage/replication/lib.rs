@@ -3,7 +3,8 @@
 //! [`push`] coordinates a push, [`push_recovery`] resolves one that was left in doubt, and
 //! [`reads`] serves a fetch from the first replica that responds. They take byte streams and return
 //! typed results. The caller owns the client's transport and authorization. [`creation`] creates a
-//! repository's first replicas, and [`content`] queries its refs, files and history.
+//! repository's first replicas, and [`content`] queries its refs, files and history. [`lfs`] stores
+//! and reads its LFS objects.
 
 pub mod balancer;
 pub mod content;
@@ -15,6 +16,7 @@ mod fanout;
 pub mod fetch;
 pub mod health_tracker;
 pub mod hedge;
+pub mod lfs;
 pub mod metrics;
 pub mod push;
 pub mod push_recovery;

@@ -21,6 +21,7 @@ use axum::response::Response;
 use futures::{StreamExt as _, stream};
 use tokio::net::TcpListener;
 use tower::ServiceExt as _;
+use trued_db::Database;
 use trued_model::request_counts::RequestOutcome;
 use trued_model::wire::read::ReadService;
 use trued_runtime::body::{ByteStream, into_stream};
@@ -31,6 +32,7 @@ use trued_runtime::tls::ServerCertificate;
 
 use super::RouterSettings;
 use super::authorize::{Access, ClientCredentials};
+use super::lfs::LfsContext;
 use super::service::{
     GitCall, GitError, GitRequest, GitService, RejectionCounter, log_denial, requested_protocol,
 };
@@ -53,7 +55,8 @@ pub(crate) struct HttpFrontend {
     pub(crate) lister: Arc<crate::service::RepositoryLister>,
     /// Counts requests that are too malformed to reach the service.
     pub(crate) rejections: Arc<RejectionCounter>,
-    pub(crate) serves_lfs: bool,
+    pub(crate) lfs: Option<Arc<LfsContext>>,
+    pub(crate) database: Database,
     /// The result of [`has_public_url`].
     pub(crate) has_public_url: bool,
     pub(crate) has_tls: bool,

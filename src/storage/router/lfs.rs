@@ -5,20 +5,27 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use parking_lot::Mutex;
 use std::time::Duration;
+use tokio::time::{Instant, timeout};
+use trued_db::Database;
+use trued_db::storage::lfs::choice;
 use trued_model::Timestamp;
 use trued_model::id::RepositoryId;
+use trued_model::lfs::StoreChoice;
 use trued_model::recovery_key::Sealed;
 use trued_object_store::lfs::LfsStore;
+use trued_replication::lfs::{LfsError, LiveStore};
 use trued_runtime::clock::DatabaseClock;
 use trued_runtime::recovery_key::{Purpose, RecoveryKeys, SignError};
 
 use crate::LfsSettings;
 use crate::authorize::{Access, ClientCredentials, CredentialReference};
 
-/// The error for LFS requests to a router without a store.
-pub(crate) const DISABLED_MESSAGE: &str =
-    "Git LFS is not enabled on this server; its operator must set lfs.url";
+/// How long the fleet's choice of a store is used before it is read again.
+const CHOICE_TTL: Duration = Duration::from_secs(1);
+/// How long a request waits for database work that it can do without.
+pub(crate) const DATABASE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The request header that carries the token of a transfer. With `Authorization`, a client that
 /// sets `http.extraHeader` would send that header twice.
 pub(crate) const TOKEN_HEADER: &str = "trued-lfs-token";
@@ -29,8 +36,9 @@ pub(crate) const TOKEN_TTL: Duration = Duration::from_mins(30);
 
 /// What a router needs to serve Git LFS.
 pub struct LfsContext {
-    /// The fleet's objects.
-    pub store: LfsStore,
+    /// The store that `lfs.url` names.
+    pub external: Option<LfsStore>,
+    pub choice: CachedChoice,
     pub settings: LfsSettings,
     /// Signs tokens. All routers share it.
     pub key: [u8; 32],
@@ -40,7 +48,37 @@ pub struct LfsContext {
 
 impl std::fmt::Debug for LfsContext {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("LfsContext").field("store", &self.store).finish_non_exhaustive()
+        f.debug_struct("LfsContext").field("external", &self.external).finish_non_exhaustive()
+    }
+}
+
+/// The fleet's choice of a store, which stays in use while the database is down.
+#[derive(Debug)]
+pub struct CachedChoice(Mutex<(StoreChoice, Instant)>);
+
+impl CachedChoice {
+    pub fn new(choice: StoreChoice) -> Self {
+        Self(Mutex::new((choice, Instant::now())))
+    }
+}
+
+impl LfsContext {
+    /// Returns where the objects are.
+    pub(crate) async fn store(&self, db: &Database) -> Result<LiveStore, LfsError> {
+        let (choice, read_at) = self.choice.0.lock().clone();
+        let store = LiveStore::new(&choice, self.external.as_ref());
+        // A router that starts before the controller has recorded `lfs.url` must not refuse.
+        if read_at.elapsed() < CHOICE_TTL && !matches!(store, Err(LfsError::WrongStore(_))) {
+            return store;
+        }
+        // Concurrent requests go on with the old choice.
+        self.choice.0.lock().1 = Instant::now();
+        let Ok(Ok(choice)) = timeout(DATABASE_TIMEOUT, choice::read(db)).await else {
+            return store;
+        };
+        let store = LiveStore::new(&choice, self.external.as_ref());
+        self.choice.0.lock().0 = choice;
+        store
     }
 }
 

@@ -126,7 +126,7 @@ impl Router {
             settings: Arc::clone(&settings),
             route_cache: Arc::clone(&route_cache),
             creator: RepositoryCreator {
-                database: self.database,
+                database: self.database.clone(),
                 agents: self.agents,
                 quota: CreationQuota::new(settings.auto_create_per_hour),
                 turns: ImportTurns::default(),
@@ -158,7 +158,8 @@ impl Router {
         }
 
         let frontend = http::HttpFrontend {
-            serves_lfs: self.lfs.is_some(),
+            lfs: self.lfs.clone(),
+            database: self.database,
             has_public_url: http::has_public_url(&settings, &listener),
             has_tls: self.certificate.is_some(),
             settings,

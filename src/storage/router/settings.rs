@@ -232,9 +232,8 @@ settings_section! {
 settings_section! {
     /// The `[lfs]` section.
     pub struct LfsSettings {
-        /// Where Git LFS objects are stored: an existing directory or `s3://BUCKET/PREFIX`.
-        /// Routers, controllers and workers must all reach the same store. Empty disables LFS,
-        /// except that `trued up` then uses its data directory.
+        /// An external store for Git LFS objects, instead of the fileservers: an existing directory
+        /// or `s3://BUCKET/PREFIX`. Routers, controllers and workers must all name the same one.
         #[format(optional(parsed("a path or a URL")))]
         url: Option<StoreUrl> = None,
 

@@ -5,6 +5,7 @@ use super::{AgentClient, CallError};
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _};
 use parking_lot::Mutex;
+use serde::de::DeserializeOwned;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -34,7 +35,7 @@ impl AgentClient {
         idle_timeout: Duration,
     ) -> Result<PackResponse, CallError> {
         let call = Invocation::new(calls::UploadImportPack, id, &PackQuery { object_format });
-        self.stream_pack(agent, &call, pack, idle_timeout).await
+        self.stream_body(agent, &call, pack, idle_timeout).await
     }
 
     /// Like [`Self::import_pack`], for one of the backup's packs that a salvage uses.
@@ -47,16 +48,17 @@ impl AgentClient {
         idle_timeout: Duration,
     ) -> Result<PackResponse, CallError> {
         let call = Invocation::new(calls::UploadBackupPack, scope, &PackQuery { object_format });
-        self.stream_pack(agent, &call, pack, idle_timeout).await
+        self.stream_body(agent, &call, pack, idle_timeout).await
     }
 
-    async fn stream_pack(
+    /// Makes a call whose body is a stream, and whose response is JSON.
+    pub(super) async fn stream_body<T: DeserializeOwned>(
         &self,
         agent: &Endpoint,
         call: &Invocation,
         pack: ByteStream,
         idle_timeout: Duration,
-    ) -> Result<PackResponse, CallError> {
+    ) -> Result<T, CallError> {
         let progress = UploadProgress { last_read: Some(Instant::now()), bytes: 0, ended: false };
         let progress = Arc::new(Mutex::new(progress));
         let body = reqwest::Body::wrap_stream(track_progress(pack, Arc::clone(&progress)));

@@ -10,6 +10,7 @@ pub mod batch;
 mod connection;
 mod error_class;
 mod import;
+mod lfs;
 mod operation;
 mod push;
 mod read;

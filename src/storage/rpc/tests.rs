@@ -119,7 +119,13 @@ async fn checksum(
 ) -> axum::Json<ChecksumResponse> {
     observed.record_grant(&headers);
     assert_eq!(request.fence, Some(4));
-    axum::Json(ChecksumResponse { checksum: sum(), refs: 1, journal_version: 0, record_version: 0 })
+    axum::Json(ChecksumResponse {
+        checksum: sum(),
+        refs: 1,
+        journal_version: 0,
+        record_version: 0,
+        has_lfs_objects: false,
+    })
 }
 
 /// Returns 65 MiB of invalid ref list that ends in the middle of a line.

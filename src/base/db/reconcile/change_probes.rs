@@ -77,6 +77,9 @@ const PROBES: &str = r"/* change_probes::poll */
                        FROM lfs_objects
                       WHERE state IN ('missing', 'corrupt', 'lost', 'purging')
                         AND checked_at > $1)
+          OR EXISTS (SELECT 1
+                       FROM (SELECT since FROM lfs_missing_copies LIMIT 1000) m
+                      WHERE m.since > $1)
        UNION ALL
       SELECT 'usage-changed'
        WHERE (SELECT max(closed_at) FROM pushes WHERE closed_at > $1) IS NOT NULL

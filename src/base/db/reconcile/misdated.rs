@@ -103,6 +103,7 @@ const EVENTS: &[TimeColumns] = &[
     times("repositories", "id", &["lfs_verified_at", "factor_set_at"]),
     times("replicas", "repository_id", &["verified_at", "scrubbed_at", "repacked_at"]),
     times("lfs_objects", "repository_id", &["checked_at"]),
+    times("lfs_missing_copies", "repository_id", &["since"]),
 ];
 
 /// Returns whether a backup or a pull is due later than it can be. That shows a step which no

@@ -22,6 +22,8 @@ pub struct RepositoryState {
     pub fileservers: BTreeMap<FileserverId, Fileserver>,
     /// The highest closed push epoch. Fencing up to it cannot abort a push that may still commit.
     pub fence: i64,
+    /// Whether the replicas should have LFS objects.
+    pub has_lfs_copies: bool,
 }
 
 /// Returns the state of a repository, even a removed one, including the fileservers in `also`. It
@@ -63,11 +65,11 @@ async fn read_states(db: &Database, batch: &[StateRead]) -> Result<Vec<Option<Re
     let named: Vec<FileserverId> = named.into_iter().collect();
     let known = fileservers::by_ids(db, &named).await?;
     let known: BTreeMap<_, _> = known.into_iter().map(|row| (row.id, row)).collect();
-    let fences = closed_epochs(db, &ids).await?;
+    let details = details(db, &ids).await?;
 
     let assemble = |read: &StateRead| {
         let repository = repositories.get(&read.id)?.clone();
-        let fence = *fences.get(&read.id)?;
+        let Details { fence, has_lfs_copies, .. } = *details.get(&read.id)?;
         let replicas = replicas.get(&read.id).cloned().unwrap_or_default();
         let fileservers = replicas
             .iter()
@@ -75,21 +77,31 @@ async fn read_states(db: &Database, batch: &[StateRead]) -> Result<Vec<Option<Re
             .chain(read.also.iter().copied())
             .filter_map(|id| Some((id, known.get(&id)?.clone())))
             .collect();
-        Some(RepositoryState { repository, replicas, fileservers, fence })
+        Some(RepositoryState { repository, replicas, fileservers, fence, has_lfs_copies })
     };
     Ok(batch.iter().map(assemble).collect())
 }
 
-async fn closed_epochs(db: &Database, ids: &[RepositoryId]) -> Result<BTreeMap<RepositoryId, i64>> {
-    let sql = r"/* repository_state::closed_epochs */
+#[derive(Clone, Copy, sqlx_macros::FromRow)]
+struct Details {
+    id: RepositoryId,
+    fence: i64,
+    has_lfs_copies: bool,
+}
+
+async fn details(db: &Database, ids: &[RepositoryId]) -> Result<BTreeMap<RepositoryId, Details>> {
+    let sql = r"/* repository_state::details */
         SELECT p.id,
                COALESCE((SELECT u.epoch - 1
                            FROM pushes u
                           WHERE u.repository_id = p.id AND u.state = 'open'),
-                        p.push_epoch)
+                        p.push_epoch) AS fence,
+               p.lfs_verified_at IS NOT NULL
+                 AND EXISTS (SELECT 1 FROM fleet_settings WHERE lfs_store = 'fileservers')
+                 AS has_lfs_copies
           FROM repositories p
          WHERE p.id {IN $1}";
     let ids = Ids::of(ids);
-    let rows: Vec<(RepositoryId, i64)> = db.read(sql).bind(&ids).fetch_all().await?;
-    Ok(rows.into_iter().collect())
+    let rows: Vec<Details> = db.read(sql).bind(&ids).fetch_all().await?;
+    Ok(rows.into_iter().map(|row| (row.id, row)).collect())
 }

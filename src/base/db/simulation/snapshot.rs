@@ -15,7 +15,7 @@ use crate::{Database, DatabaseError, Engine, Result};
 /// Rows per table. A table with more is reported as cut.
 const MAX_ROWS: usize = 100_000;
 /// Tables that are large even in a small fleet, and that no simulated step reads.
-const MAY_BE_CUT: [&str; 2] = ["lfs_objects", "traffic"];
+const MAY_BE_CUT: [&str; 3] = ["lfs_missing_copies", "lfs_objects", "traffic"];
 const MAX_BYTES: usize = 128 << 20;
 /// Tables of which only the newest rows are copied.
 const HISTORIES: [&str; 6] =

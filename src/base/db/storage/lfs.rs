@@ -1,8 +1,11 @@
-//! Records the LFS objects that each repository should have, and their state in the LFS store.
+//! Records the LFS objects that each repository should have, and their state.
 //!
 //! An object is stored before it is recorded. A process that reads an intact record and then finds
 //! no object has therefore found a loss. The record of a purged object is a tombstone, which no
 //! statement changes back.
+
+pub mod choice;
+pub mod copies;
 
 use trued_model::id::RepositoryId;
 use trued_model::lfs::LfsState;
@@ -26,30 +29,22 @@ pub struct LfsRecord {
     pub state: LfsState,
     /// When the state was established, or [`Timestamp::EPOCH`] while a scrub is requested.
     pub checked_at: Timestamp,
+    /// Whether the object lives with the replicas, and not in an external store.
+    #[sqlx(rename = "replicated")]
+    pub is_replicated: bool,
 }
 
 impl LfsRecord {
-    /// Describes an object that was found in a store and has not been read.
-    pub const fn unchecked(oid: String, size: ByteSize) -> Self {
-        Self { oid, size, state: LfsState::Intact, checked_at: Timestamp::EPOCH }
+    /// Describes an object that was found and has not been read.
+    pub const fn unchecked(oid: String, size: ByteSize, is_replicated: bool) -> Self {
+        Self { oid, size, state: LfsState::Intact, checked_at: Timestamp::EPOCH, is_replicated }
     }
-}
-
-/// Publishes `lfs.url` to goals, which return nothing while it is `None`. After a change, every
-/// repository is compared with the new store.
-pub async fn publish_store(db: &Database, url: Option<&str>) -> Result<()> {
-    let sql = r"/* lfs::publish_store */
-        UPDATE fleet_settings
-           SET lfs_store = $1, lfs_suspect_since = (SELECT now FROM clock)
-         WHERE lfs_store IS DISTINCT FROM CAST($1 AS TEXT)";
-    db.write(sql).bind(url).execute().await?;
-    Ok(())
 }
 
 /// Returns the records of those `oids` that have one, in no particular order.
 pub async fn find(db: &Database, id: RepositoryId, oids: Vec<String>) -> Result<Vec<LfsRecord>> {
     let sql = r"/* lfs::find */
-        SELECT oid, bytes, state, checked_at
+        SELECT oid, bytes, state, checked_at, replicated
           FROM lfs_objects
          WHERE repository_id = $1 AND oid {IN $2}";
     let oids = Strings(oids);
@@ -65,7 +60,7 @@ pub async fn page(
     limit: i64,
 ) -> Result<Vec<LfsRecord>> {
     let sql = r"/* lfs::page */
-        SELECT oid, bytes, state, checked_at
+        SELECT oid, bytes, state, checked_at, replicated
           FROM lfs_objects
          WHERE repository_id = $1 AND oid > $2
          ORDER BY oid
@@ -81,7 +76,7 @@ pub async fn oldest(
     limit: i64,
 ) -> Result<Vec<LfsRecord>> {
     let sql = r"/* lfs::oldest */
-        SELECT oid, bytes, state, checked_at
+        SELECT oid, bytes, state, checked_at, replicated
           FROM lfs_objects
          WHERE repository_id = $1 AND state = $2
          ORDER BY checked_at
@@ -89,8 +84,9 @@ pub async fn oldest(
     db.read(sql).bind(id).bind(state).bind(limit).fetch_all().await
 }
 
-/// Records that the LFS store has an intact copy, and makes a backup due. Returns `false` if the
-/// object was purged meanwhile. The purge is then repeated, which deletes the new copy.
+/// Records an intact copy in an external store, or of an object that has a record. Makes a backup
+/// due. Returns `false` if the object was purged meanwhile. The purge is then repeated, which
+/// deletes the new copy.
 pub async fn record_stored(
     db: &Database,
     permit: Permit<LfsWrite>,
@@ -108,9 +104,23 @@ async fn try_record_stored(
 ) -> Result<bool> {
     let mut tx = Tx::begin(db).await?;
     mark_changed(&mut tx, id).await?;
+    let is_replicated = false;
+    let is_intact = upsert(&mut tx, id, oid, size, is_replicated).await?;
+    tx.commit().await?;
+    Ok(is_intact)
+}
+
+/// An existing record keeps `replicated`, which only the end of its move changes.
+async fn upsert(
+    tx: &mut Tx,
+    id: RepositoryId,
+    oid: &str,
+    size: ByteSize,
+    is_replicated: bool,
+) -> Result<bool> {
     let sql = r"/* lfs::record_stored */
-        INSERT INTO lfs_objects (repository_id, oid, bytes, state, checked_at)
-        VALUES ($1, $2, $3, 'intact', (SELECT now FROM clock))
+        INSERT INTO lfs_objects (repository_id, oid, bytes, state, checked_at, replicated)
+        VALUES ($1, $2, $3, 'intact', (SELECT now FROM clock), $4)
             ON CONFLICT (repository_id, oid) DO UPDATE
            SET bytes = excluded.bytes,
                checked_at = excluded.checked_at,
@@ -119,9 +129,7 @@ async fn try_record_stored(
                          ELSE 'intact'
                        END
         RETURNING state = 'intact'";
-    let is_intact = tx.query(sql).bind(id).bind(oid).bind(size).scalar().await?;
-    tx.commit().await?;
-    Ok(is_intact)
+    tx.query(sql).bind(id).bind(oid).bind(size).bind(is_replicated).scalar().await
 }
 
 /// Makes a backup due and schedules comparisons. Also locks the repository, which orders the
@@ -144,15 +152,15 @@ pub async fn record_unchecked(
     records: &[LfsRecord],
 ) -> Result<()> {
     let sql = r"/* lfs::record_unchecked */
-        INSERT INTO lfs_objects (repository_id, oid, bytes, state, checked_at)
-        VALUES ($1, $2, $3, 'intact', 0)
+        INSERT INTO lfs_objects (repository_id, oid, bytes, state, checked_at, replicated)
+        VALUES ($1, $2, $3, 'intact', 0, $4)
             ON CONFLICT (repository_id, oid) DO UPDATE
            SET checked_at = 0
          WHERE lfs_objects.state = 'intact'";
     let mut tx = Tx::begin(db).await?;
     mark_changed(&mut tx, id).await?;
-    for LfsRecord { oid, size, .. } in records {
-        tx.query(sql).bind(id).bind(oid).bind(size).execute().await?;
+    for LfsRecord { oid, size, is_replicated, .. } in records {
+        tx.query(sql).bind(id).bind(oid).bind(size).bind(is_replicated).execute().await?;
     }
     tx.commit().await
 }
@@ -164,6 +172,7 @@ pub(crate) async fn copy_records(
     source: RepositoryId,
     fork: RepositoryId,
     oids: &[String],
+    are_replicated: bool,
 ) -> Result<bool> {
     const BATCH_SIZE: usize = 5_000;
     if oids.is_empty() {
@@ -171,15 +180,21 @@ pub(crate) async fn copy_records(
     }
     // `|| ''` hides the indexes on the state, so each row is found by its primary key.
     let sql = r"/* lfs::copy_records */
-        INSERT INTO lfs_objects (repository_id, oid, bytes, state, checked_at)
-        SELECT $1, oid, bytes, state, checked_at
+        INSERT INTO lfs_objects (repository_id, oid, bytes, state, checked_at, replicated)
+        SELECT $1, oid, bytes, state, checked_at, $4
           FROM lfs_objects
          WHERE repository_id = $2
            AND oid {IN $3}
            AND state || '' = 'intact'";
     for batch in oids.chunks(BATCH_SIZE) {
-        let copied =
-            tx.query(sql).bind(fork).bind(source).bind(Strings(batch.to_vec())).execute().await?;
+        let copied = tx
+            .query(sql)
+            .bind(fork)
+            .bind(source)
+            .bind(Strings(batch.to_vec()))
+            .bind(are_replicated)
+            .execute()
+            .await?;
         if copied != batch.len() as u64 {
             return Ok(false);
         }
@@ -242,8 +257,9 @@ pub async fn record_states(
 pub async fn purge(db: &dyn Transactional, permit: Permit<Purge>, oids: &[String]) -> Result<()> {
     let id = permit.id();
     let sql = r"/* lfs::purge */
-        INSERT INTO lfs_objects (repository_id, oid, bytes, state, checked_at)
-        VALUES ($1, $2, 0, 'purging', (SELECT now FROM clock))
+        INSERT INTO lfs_objects (repository_id, oid, bytes, state, checked_at, replicated)
+        VALUES ($1, $2, 0, 'purging', (SELECT now FROM clock),
+                EXISTS (SELECT 1 FROM fleet_settings WHERE lfs_store = 'fileservers'))
             ON CONFLICT (repository_id, oid) DO UPDATE
            SET state = 'purging', checked_at = excluded.checked_at";
     let mut tx = Tx::begin(db).await?;
@@ -269,6 +285,16 @@ pub async fn record_comparison(db: &Database, id: RepositoryId) -> Result<()> {
     lock(&mut tx, id).await?;
     tx.query(sql).bind(id).execute().await?;
     tx.commit().await
+}
+
+/// Requests a comparison, even for a repository that is not known to have objects.
+pub async fn request_comparison(db: &Database, id: RepositoryId) -> Result<()> {
+    let sql = r"/* lfs::request_first_comparison */
+        UPDATE repositories
+           SET lfs_verified_at = 0
+         WHERE id = $1";
+    db.write(sql).bind(id).execute().await?;
+    Ok(())
 }
 
 /// Requests a scrub of all objects and a comparison, which also retries the lost ones.

@@ -5,6 +5,7 @@
 //! an owner has, and does not change what the view `owner_usage` shows.
 
 use trued_model::ByteSize;
+use trued_model::id::RepositoryId;
 
 use crate::engine::transaction::{Tx, retry_conflicts};
 use crate::engine::values::Ids;
@@ -133,6 +134,19 @@ pub async fn stores_more_than(db: &Database, owner: &str, size: ByteSize) -> Res
                          FROM owner_usage
                         WHERE owner = $1 AND bytes - lfs_bytes + shared_bytes > $2)";
     db.read(sql).bind(owner).bind(size).scalar().await
+}
+
+/// Whether a storage limit is in force, and the repository's owner stores more than `size`.
+pub async fn lacks_room(db: &Database, id: RepositoryId, size: ByteSize) -> Result<bool> {
+    let sql = r"/* owners::limited_owner */
+        SELECT owner
+          FROM repositories
+         WHERE id = $1 AND EXISTS (SELECT 1 FROM storage_limits)";
+    let owner: Option<String> = db.read(sql).bind(id).optional_scalar().await?;
+    match owner {
+        Some(owner) => stores_more_than(db, &owner, size).await,
+        None => Ok(false),
+    }
 }
 
 /// Returns the first 100 owners whose growth a storage limit refuses.

@@ -19,6 +19,7 @@ use trued_model::id::{FileserverId, RepositoryId};
 use super::guards::{
     Checked, Guard, Requirement, WriteOutcome, lock_and_check, lock_and_check_all,
 };
+use super::lfs;
 use crate::engine::batches::{self, BatchedWrite, Locking, Outcomes};
 use crate::engine::transaction::{Tx, retry_conflicts};
 use crate::engine::values::Ids;
@@ -101,10 +102,16 @@ async fn begin_all(
 
     let ids = Ids(passed.keys().map(|id| id.0).collect());
     let healthy = healthy_replicas(tx, &ids).await?;
+    // The worker has compared the LFS objects, but an upload may have missed a replica since.
+    let behind = lfs::copies::behind(tx, &ids).await?;
     let mut surplus = Vec::new();
     for removal in batch {
         let Some(row) = passed.get(&removal.guard.repository) else { continue };
-        let others = count_among(&healthy, row.id, &removal.confirmed);
+        let mut confirmed = removal.confirmed.clone();
+        confirmed
+            .0
+            .retain(|other| !behind.contains(&(row.id, removal.fileserver, FileserverId(*other))));
+        let others = count_among(&healthy, row.id, &confirmed);
         let replication_factor = row.replication_factor;
         if others < i64::from(replication_factor) {
             decisions.insert(row.id, RemovalDecision::StillNeeded { others, replication_factor });

@@ -76,6 +76,7 @@ impl Parent {
             checksum: test_checksum(1),
             replicas: &replicas,
             lfs_oids,
+            is_lfs_replicated: false,
         };
         forking::finish(db, &fork).await.unwrap()
     }

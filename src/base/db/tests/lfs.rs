@@ -1,14 +1,17 @@
-//! Tests that a late check never undoes an upload or a purge.
+//! Tests that a late check never undoes an upload or a purge, and that uploads and removals agree.
 
 use trued_model::ByteSize;
+use trued_model::digest::Digest;
 use trued_model::id::RepositoryId;
-use trued_model::lfs::LfsState;
+use trued_model::lfs::{LfsObject, LfsState};
 use trued_model::write_gate::{LfsWrite, Purge};
 
 use super::{fileservers, on_each_engine, repository};
 use crate::Database;
+use crate::storage::lfs::copies::{self, RecordedUpload};
 use crate::storage::lfs::{self, LfsRecord};
-use crate::testing::permit;
+use crate::storage::removals::{self, RemovalDecision};
+use crate::testing::{permit, query};
 
 async fn create(db: &Database) -> RepositoryId {
     repository(db, "a", 3, &fileservers(db, 3).await).await.id
@@ -19,9 +22,29 @@ async fn record(db: &Database, id: RepositoryId) -> LfsRecord {
 }
 
 on_each_engine! {
+    async fn an_upload_that_misses_a_replica_stops_the_removal_of_one_that_has_it(db) {
+        let on = fileservers(db, 4).await;
+        let created = repository(db, "a", 4, &on).await;
+        let id = created.id;
+        let sql = "UPDATE repositories SET replication_factor = 3, voter_count = 3";
+        query(db, sql).execute().await.unwrap();
+        let Digest { sha256: oid, size } = Digest::of(b"x");
+        let upload = |holders| copies::record_upload(db, permit(LfsWrite::Add, id), LfsObject { oid, size }, holders);
+        let remove = |fileserver| removals::begin(db, id, fileserver, created.version, created.repair_epoch, &on);
+
+        assert_eq!(upload(&on[..1]).await.unwrap(), RecordedUpload::NoQuorum);
+        assert_eq!(upload(&on[..3]).await.unwrap(), RecordedUpload::Stored);
+        assert_eq!(copies::missing(db, id, on[3]).await.unwrap(), [oid].into());
+        let refused = RemovalDecision::StillNeeded { others: 2, replication_factor: 3 };
+        assert_eq!(remove(on[0]).await.unwrap(), refused);
+
+        assert_eq!(remove(on[3]).await.unwrap(), RemovalDecision::Marked);
+        assert_eq!(upload(&on[2..]).await.unwrap(), RecordedUpload::NoQuorum, "one is being removed");
+    }
+
     async fn damage_seen_before_an_upload_is_not_recorded(db) {
         let id = create(db).await;
-        lfs::record_unchecked(db, id, &[LfsRecord::unchecked("x".to_owned(), ByteSize::new(1))])
+        lfs::record_unchecked(db, id, &[LfsRecord::unchecked("x".to_owned(), ByteSize::new(1), false)])
             .await
             .unwrap();
         let before = record(db, id).await;
@@ -36,7 +59,7 @@ on_each_engine! {
         let id = create(db).await;
         lfs::purge(db, permit(Purge, id), &["x".to_owned()]).await.unwrap();
         lfs::record_states(db, id, &[(&record(db, id).await, LfsState::Purged)]).await.unwrap();
-        lfs::record_unchecked(db, id, &[LfsRecord::unchecked("x".to_owned(), ByteSize::new(1))])
+        lfs::record_unchecked(db, id, &[LfsRecord::unchecked("x".to_owned(), ByteSize::new(1), false)])
             .await
             .unwrap();
         assert_eq!(record(db, id).await.state, LfsState::Purged);

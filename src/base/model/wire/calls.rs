@@ -2,13 +2,16 @@
 
 use std::time::Duration;
 
+use super::lfs::{
+    CopyLfsRequest, LfsCopy, LfsSelection, LinkLfsRequest, StoredCopy, UploadReceipt,
+};
 use super::push::{
     FenceRequest, FenceResponse, FinishRequest, FinishResponse, IngestRequest, IngestResponse,
     IngestResult, PrepareRequest, RefSelection, Vote,
 };
 use super::query::{
-    ContentsQuery, InventoryQuery, PackQuery, QuarantineQuery, ReleaseQuery, ServiceQuery,
-    TrafficQuery,
+    ContentsQuery, InventoryQuery, LfsQuery, PackQuery, QuarantineQuery, ReleaseQuery,
+    ServiceQuery, TrafficQuery,
 };
 use super::read::{FailureReport, InspectRequest, InspectResponse, VersionResponse};
 use super::route::Method::{Delete, Get, Post, Put};
@@ -24,6 +27,7 @@ use super::{
 };
 use crate::grant::{Action, Endpoint};
 use crate::id::RepositoryId;
+use crate::lfs::LfsOid;
 use crate::record::{PutRecordsResponse, SignedRecord};
 use crate::traffic::{QuotaOverride, TrafficMinute};
 
@@ -523,6 +527,102 @@ impl Call for CatchUp {
     type Scope = scope::Transfer;
     type Request = ResyncRequest;
     type Response = Progress<CopyResponse>;
+}
+
+// LFS objects
+
+/// Lists copies and purge markers, without reading content.
+#[derive(Debug)]
+pub struct ListLfsCopies;
+
+impl Call for ListLfsCopies {
+    const ROUTE: Route = Route::new(Post, "/v1/repositories/{id}/lfs/list", Action::Read);
+    type Scope = RepositoryId;
+    type Request = LfsSelection;
+    type Response = Vec<LfsCopy>;
+}
+
+/// Verifies the object in the body and stores it durably. Wrong content is `Rejected`. Fails with
+/// `NotFound` if the fileserver has no replica.
+#[derive(Debug)]
+pub struct UploadLfsObject;
+
+impl Call for UploadLfsObject {
+    const ROUTE: Route = Route::new(Put, "/v1/repositories/{id}/lfs/objects/{oid}", Action::Push);
+    type Scope = scope::LfsObject;
+    type Request = LfsQuery;
+    type Response = StoredCopy;
+}
+
+/// Deletes the copy of an upload that failed elsewhere, unless another has replaced it since.
+#[derive(Debug)]
+pub struct DiscardLfsUpload;
+
+impl Call for DiscardLfsUpload {
+    const ROUTE: Route = Route::new(Post, "/v1/repositories/{id}/lfs/discard", Action::Push);
+    type Scope = RepositoryId;
+    type Request = UploadReceipt;
+    type Response = Empty;
+}
+
+/// Responds with an object from an offset. Each block is verified before it is sent. A bad first
+/// block is `Corrupt`, and a later one breaks the response.
+#[derive(Debug)]
+pub struct DownloadLfsObject;
+
+impl Call for DownloadLfsObject {
+    const ROUTE: Route = Route::new(Get, "/v1/repositories/{id}/lfs/objects/{oid}", Action::Read);
+    type Scope = scope::LfsObject;
+    type Request = LfsQuery;
+    type Response = Raw;
+}
+
+/// Compares the copies of these objects with their IDs, and lists those that exist.
+#[derive(Debug)]
+pub struct CheckLfsCopies;
+
+impl Call for CheckLfsCopies {
+    const ROUTE: Route = Route::new(Post, "/v1/repositories/{id}/lfs/check", Action::Verify);
+    type Scope = RepositoryId;
+    type Request = Vec<LfsOid>;
+    type Response = Progress<Vec<LfsCopy>>;
+}
+
+/// Copies objects from the source, and lists those that are now durable. Skips those that the
+/// source fails to deliver.
+#[derive(Debug)]
+pub struct CopyLfsObjects;
+
+impl Call for CopyLfsObjects {
+    const ROUTE: Route =
+        Route::new(Post, "/v1/repositories/{id}/lfs/copy", Action::Repair).long_grant();
+    type Scope = scope::Transfer;
+    type Request = CopyLfsRequest;
+    type Response = Progress<Vec<LfsOid>>;
+}
+
+/// Gives a new fork hard links to intact copies, and lists those that are now durable.
+#[derive(Debug)]
+pub struct LinkLfsObjects;
+
+impl Call for LinkLfsObjects {
+    const ROUTE: Route = Route::new(Post, "/v1/repositories/{id}/lfs/link", Action::Import)
+        .timeout(DISK_SCAN_TIMEOUT);
+    type Scope = RepositoryId;
+    type Request = LinkLfsRequest;
+    type Response = Vec<LfsOid>;
+}
+
+/// Durably replaces copies with purge markers, also those of a quarantined replica.
+#[derive(Debug)]
+pub struct PurgeLfsObjects;
+
+impl Call for PurgeLfsObjects {
+    const ROUTE: Route = Route::new(Post, "/v1/repositories/{id}/lfs/purge", Action::Repair)
+        .timeout(DISK_SCAN_TIMEOUT);
+    type Scope = scope::Epoch;
+    type Request = Vec<LfsOid>;
+    type Response = Empty;
 }
 
 // Refs and objects

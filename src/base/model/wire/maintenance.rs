@@ -34,6 +34,9 @@ pub struct ChecksumResponse {
     /// The version of the stored repository record, or 0 if none is readable.
     #[serde(default)]
     pub record_version: i64,
+    /// Whether the replica has stored LFS objects, which a database that went back may not know.
+    #[serde(default)]
+    pub has_lfs_objects: bool,
 }
 
 /// The result of a verification or scrub.

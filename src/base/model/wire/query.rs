@@ -159,3 +159,16 @@ impl Request for ServiceQuery {
         Payload::Query(format!("service={}", self.service))
     }
 }
+
+/// The size that an LFS object must have, and where its transfer starts.
+#[derive(Debug, Clone, Copy, Deserialize)]
+pub struct LfsQuery {
+    pub size: u64,
+    pub offset: u64,
+}
+
+impl Request for LfsQuery {
+    fn encode(&self) -> Payload {
+        Payload::Query(format!("size={}&offset={}", self.size, self.offset))
+    }
+}

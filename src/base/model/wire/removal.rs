@@ -32,6 +32,10 @@ pub struct PurgeRequest {
     /// untouched. `None` if the repository was permanently deleted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<i64>,
+    /// Whether the fileserver should have a replica. Its LFS objects then stay, even while that
+    /// replica is missing.
+    #[serde(default)]
+    pub keeps_lfs_objects: bool,
 }
 
 /// Selects the replica to purge.

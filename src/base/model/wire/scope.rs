@@ -3,12 +3,13 @@
 
 use crate::grant::Endpoint;
 use crate::id::RepositoryId;
+use crate::lfs::LfsOid;
 
 /// The values that a call's path and grant contain.
 #[derive(Debug, Default)]
 pub struct Scope {
     pub repository: Option<RepositoryId>,
-    /// The ingest, pin or file that the path names.
+    /// The ingest, pin, file or LFS object that the path names.
     pub item: Option<String>,
     pub epoch: Option<i64>,
     pub source: Option<Endpoint>,
@@ -111,5 +112,18 @@ pub struct File {
 impl From<File> for Scope {
     fn from(scope: File) -> Self {
         Self { item: Some(scope.path), ..Self::from(scope.repository) }
+    }
+}
+
+/// One of a repository's LFS objects.
+#[derive(Debug, Clone, Copy)]
+pub struct LfsObject {
+    pub repository: RepositoryId,
+    pub oid: LfsOid,
+}
+
+impl From<LfsObject> for Scope {
+    fn from(scope: LfsObject) -> Self {
+        Self { item: Some(scope.oid.to_string()), ..Self::from(scope.repository) }
     }
 }

@@ -20,9 +20,11 @@ use trued_model::humanize::format_count;
 use trued_model::id::RepositoryId;
 use trued_model::lfs::LfsState;
 use trued_model::operator::Operator;
+use trued_model::refusal::RefusalKind;
 use trued_model::write_gate::{LfsWrite, Permit, Purge};
 use trued_object_store::StoreError;
 use trued_object_store::lfs::{LfsObject, LfsOid, LfsStore};
+use trued_replication::lfs::{LfsError, LiveStore};
 use trued_runtime::body::{ByteStream, drain};
 use trued_runtime::memory::{MemoryBudget, Reservation};
 
@@ -60,14 +62,11 @@ pub async fn upload(
         return Ok(skipped);
     };
 
-    let stored = store.upload(permit.id(), &object, body).await;
-    stored.map_err(|error| store_failed(&name, &object.oid, &error))?;
-    // A purge may have started during the upload. It then deletes the new copy too.
-    if !lfs::record_stored(&admin.db, permit, &oid, object.size).await? {
-        return Ok(skipped);
+    match store.upload(&admin.db, &admin.creator.agents, permit, object, body).await {
+        Ok(()) => Ok(changed(format!("LFS object {oid} stored in {name}"))),
+        Err(LfsError::Purged) => Ok(skipped),
+        Err(error) => Err(store_failed(&name, &format!("LFS object {oid}"), error)),
     }
-    let message = format!("LFS object {} stored in {name}", object.oid);
-    Ok(changed(message))
 }
 
 /// Returns those of the objects that the repository lacks, so that an import can resume.
@@ -83,6 +82,7 @@ pub async fn missing(
 
     let name = name.as_str();
     let (store, repository) = find_store(admin, name).await?;
+    let store = &store;
     let records = lfs::find(&admin.db, repository, request.oids.clone()).await?;
     let states: &HashMap<_, _> =
         &records.into_iter().map(|record| (record.oid, record.state)).collect();
@@ -94,6 +94,8 @@ pub async fn missing(
             // An upload repairs a damaged object, and records one that the database lacks.
             _ => return parse_oid(&oid).map(|_| Some(oid)),
         }
+        // Goals replace the copies that replicas lose.
+        let LiveStore::External(store) = store else { return Ok(None) };
         let size = store.size(repository, &parse_oid(&oid)?).await.map_err(|error| {
             AdminError::unavailable(format!("cannot look up LFS object {oid} in {name}: {error}"))
         })?;
@@ -103,25 +105,25 @@ pub async fn missing(
     Ok(LfsOidList { oids: oids.into_iter().flatten().collect() })
 }
 
-struct UploadTarget<'a> {
-    store: &'a LfsStore,
+struct UploadTarget {
+    store: LiveStore,
     permit: Permit<LfsWrite>,
     object: LfsObject,
     memory: Reservation,
 }
 
 /// Does everything that precedes reading the body. Returns `None` if the object was purged.
-async fn admit<'a>(
-    admin: &'a Admin,
+async fn admit(
+    admin: &Admin,
     operator: &Operator,
     name: &str,
     query: &LfsUploadQuery,
-) -> Result<Option<UploadTarget<'a>>, AdminError> {
+) -> Result<Option<UploadTarget>, AdminError> {
     let oid = parse_oid(&query.oid)?;
     let (store, repository) = find_store(admin, name).await?;
     let object = LfsObject { oid, size: query.size };
 
-    let needed = store.url().upload_memory(object.size);
+    let needed = store.upload_memory(object.size);
     let memory =
         MemoryBudget::process().reserve_within(&Client::default(), needed, MEMORY_TIMEOUT).await?;
 
@@ -129,9 +131,14 @@ async fn admit<'a>(
         if query.restored_from.is_some() { LfsWrite::Restore } else { LfsWrite::Repair };
     for id in [repository].into_iter().chain(query.restored_from.map(RepositoryId)) {
         let records = lfs::find(&admin.db, id, vec![oid.to_string()]).await?;
+        if records.iter().any(|record| record.state.is_purged()) {
+            return Ok(None);
+        }
         // The store remembers a purge that a restored database has forgotten.
-        if records.iter().any(|record| record.state.is_purged())
-            || store.is_purged(id, &oid).await.map_err(|error| store_failed(name, &oid, &error))?
+        let failed =
+            |error: StoreError| store_failed(name, &format!("LFS object {oid}"), error.into());
+        if let Some(external) = store.external()
+            && external.is_purged(id, &oid).await.map_err(failed)?
         {
             return Ok(None);
         }
@@ -144,11 +151,18 @@ async fn admit<'a>(
     Ok(Some(UploadTarget { store, permit, object, memory }))
 }
 
-fn store_failed(name: &str, oid: &LfsOid, error: &StoreError) -> AdminError {
-    let message = format!("cannot store LFS object {oid} in {name}: {error}");
+fn store_failed(name: &str, what: &str, error: LfsError) -> AdminError {
+    let message = format!("cannot store {what} in {name}: {error}");
     match error {
-        StoreError::Mismatch(_) | StoreError::Source(_) => AdminError::bad_request(message),
-        _ => AdminError::unavailable(message),
+        LfsError::Store(StoreError::Mismatch(_) | StoreError::Source(_)) => {
+            AdminError::bad_request(message)
+        }
+        LfsError::Database(error) => error.into(),
+        LfsError::Off | LfsError::WrongStore(_) | LfsError::Purged => AdminError::refused(message),
+        LfsError::Refused(refusal) if refusal.kind == RefusalKind::OverLimit => {
+            AdminError::refused(message)
+        }
+        LfsError::Refused(_) | LfsError::Store(_) => AdminError::unavailable(message),
     }
 }
 
@@ -158,19 +172,10 @@ fn parse_oid(text: &str) -> Result<LfsOid, AdminError> {
     })
 }
 
-async fn find_store<'a>(
-    admin: &'a Admin,
-    name: &str,
-) -> Result<(&'a LfsStore, RepositoryId), AdminError> {
+async fn find_store(admin: &Admin, name: &str) -> Result<(LiveStore, RepositoryId), AdminError> {
     let repository = find_active_repository(admin, name).await?;
-    let store = admin.lfs.as_ref().ok_or_else(|| {
-        AdminError::refused(format!(
-            "cannot store the LFS objects of {name}: lfs.url is not set on {}",
-            admin.component_id
-        ))
-        .hint("set lfs.url on controllers, routers and workers, then run the command again")
-    })?;
-    Ok((store, repository.id))
+    let store = LiveStore::load(&admin.db, admin.lfs.as_ref()).await;
+    Ok((store.map_err(|error| store_failed(name, "LFS objects", error))?, repository.id))
 }
 
 /// Permanently deletes objects. Routers stop serving them at once, and a repair deletes the copies

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use trued_admin::content::lfs::upload;
 use trued_api_types::LfsUploadQuery;
+use trued_db::storage::lfs::choice;
 use trued_model::ByteSize;
 use trued_object_store::lfs::LfsStore;
 use trued_object_store::{Store, StoreUrl};
@@ -21,6 +22,7 @@ async fn drains_body_if_purge_lookup_fails() {
     let url = StoreUrl::Directory(directory.path().to_owned());
     let store = Store::open(&url, &TrustedRoots::default()).unwrap();
     fixture.api.admin.lfs = Some(LfsStore::new(store, "fleet"));
+    choice::choose_external(&fixture.api.admin.db, &url.to_string()).await.unwrap();
     // A symlink to itself makes every lookup fail, even for root.
     std::os::unix::fs::symlink("lfs", directory.path().join("lfs")).unwrap();
 

@@ -31,8 +31,10 @@ impl ProcessContext {
         trued_db::policy::fleet_settings::publish_max_utilization(&self.db, percent).await?;
         let backup_url = self.config.backup.url.as_ref().map(ToString::to_string);
         trued_db::storage::backups::publish_store(&self.db, backup_url.as_deref()).await?;
-        let lfs_url = self.config.lfs.url.as_ref().map(ToString::to_string);
-        Ok(trued_db::storage::lfs::publish_store(&self.db, lfs_url.as_deref()).await?)
+        if let Some(url) = &self.config.lfs.url {
+            trued_db::storage::lfs::choice::choose_external(&self.db, &url.to_string()).await?;
+        }
+        Ok(())
     }
 
     /// Only warns, because healing by outdated files is better than none.

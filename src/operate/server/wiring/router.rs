@@ -20,7 +20,7 @@ use trued_router::authorize::Authorizer;
 use trued_router::authorize::forge::ForgeAuthorizer;
 use trued_router::authorize::ssh::SshTrust;
 use trued_router::leased_cache::LeaseStore;
-use trued_router::lfs::LfsContext;
+use trued_router::lfs::{CachedChoice, LfsContext};
 use trued_router::route_cache::RouteCache;
 use trued_router::ssh::SshListener;
 use trued_rpc::AgentClient;
@@ -59,7 +59,7 @@ pub(crate) struct RouterInputs<'a> {
     /// Dates the grants that are sent to agents, and expires the credentials of clients.
     pub(crate) clock: &'a DatabaseClock,
     /// From [`lfs_context`].
-    pub(crate) lfs: Option<Arc<LfsContext>>,
+    pub(crate) lfs: Arc<LfsContext>,
     /// From [`certificate`].
     pub(crate) certificate: Option<Arc<ServerCertificate>>,
     /// Places the repositories that first pushes create.
@@ -68,7 +68,7 @@ pub(crate) struct RouterInputs<'a> {
 
 impl ProcessContext {
     /// Loads what a router needs to serve Git LFS.
-    pub(crate) async fn lfs_context(&self) -> anyhow::Result<Option<Arc<LfsContext>>> {
+    pub(crate) async fn lfs_context(&self) -> anyhow::Result<Arc<LfsContext>> {
         let store = self.lfs_store.as_ref();
         lfs_context(&self.config, store, &self.db, &self.fleet.fleet_id, &self.clock).await
     }
@@ -78,7 +78,7 @@ impl ProcessContext {
         shutdown: &Shutdown,
         credentials: &Credentials,
         listeners: RouterListeners,
-        lfs: Option<Arc<LfsContext>>,
+        lfs: Arc<LfsContext>,
     ) -> anyhow::Result<()> {
         let inputs = RouterInputs {
             config: &self.config,
@@ -126,7 +126,7 @@ impl RouterInputs<'_> {
             rng,
             certificate: self.certificate.clone(),
             ssh: listeners.ssh,
-            lfs: self.lfs.clone(),
+            lfs: Some(Arc::clone(&self.lfs)),
         };
         let route_cache = router.start(shutdown, listeners.http);
         if let Some(listener) = listeners.metrics {
@@ -150,7 +150,7 @@ impl RouterInputs<'_> {
             router: self.credentials.component.name.clone(),
             settings: PushSettings {
                 hidden_refs: config.router.hide_refs.clone(),
-                checks_lfs_pointers: self.lfs.is_some(),
+                checks_lfs_pointers: true,
                 ..config.push.clone()
             },
             pre_receive_hook: pre_receive_hook(config, shutdown)?,
@@ -210,19 +210,19 @@ pub(crate) fn authorizer(config: &Config) -> anyhow::Result<Authorizer> {
     Ok(authorizer.with_ssh_trust(trust).with_issuers(token_issuers(config)?))
 }
 
-/// Prepares Git LFS, if there is a store. The first router creates the key for tokens.
+/// Prepares Git LFS. The first router creates the key for tokens.
 pub(crate) async fn lfs_context(
     config: &Config,
     store: Option<&Store>,
     db: &Database,
     fleet: &str,
     clock: &DatabaseClock,
-) -> anyhow::Result<Option<Arc<LfsContext>>> {
-    let Some(store) = store else { return Ok(None) };
-    let store = LfsStore::new(store.clone(), fleet);
+) -> anyhow::Result<Arc<LfsContext>> {
+    let external = store.map(|store| LfsStore::new(store.clone(), fleet));
+    let choice = CachedChoice::new(trued_db::storage::lfs::choice::read(db).await?);
     let key = secrets::ensure(db, Secret::LfsToken, random::secret()?).await?;
     let settings = config.lfs.clone();
-    Ok(Some(Arc::new(LfsContext { store, settings, key, clock: clock.clone() })))
+    Ok(Arc::new(LfsContext { external, choice, settings, key, clock: clock.clone() }))
 }
 
 /// Creates the store behind the routing map, if the map is enabled.

@@ -41,7 +41,7 @@ fn depends_on(goal: &Goal, event: GoalEvent) -> bool {
         GoalEvent::ReplicaStale => mentions(&["in_sync", "healthy", "redundancy"]),
         GoalEvent::ReplicaQuarantined => mentions(&["quarantine", "_copies"]),
         GoalEvent::InventoryDrift => mentions(&["drift", "leftover_copies"]),
-        GoalEvent::LfsChanged => mentions(&["lfs_objects", "lfs_details"]),
+        GoalEvent::LfsChanged => mentions(&["lfs_objects", "lfs_details", "lfs_gaps"]),
         GoalEvent::UsageChanged => {
             goal.kind == GoalKind::StorageLimit
                 || goal.reads("bytes")

@@ -5,7 +5,7 @@ mod source;
 use super::backup::{
     GARBAGE_AGE, current_chain, live_repository, newest_point, open, wait_for_store, write_record,
 };
-use super::lfs::RepositoryLfs;
+use super::lfs::{RepositoryLfs, live_store};
 use super::{StepContext, StepResult};
 use crate::Worker;
 use crate::backup_store::has_all_files;
@@ -25,7 +25,8 @@ use trued_model::lfs::LfsState;
 use trued_model::units::format_rounded_size;
 use trued_model::{ByteSize, Timestamp};
 use trued_object_store::StoreError;
-use trued_object_store::lfs::{LfsDirectory, LfsOid};
+use trued_object_store::lfs::{LfsDirectory, LfsOid, LfsSource};
+use trued_replication::lfs::{LfsReplicas, LiveStore, ReplicatedSource};
 
 /// Maximum number of points in a chain. A restore runs git once for each.
 const MAX_POINTS: u32 = 1_000;
@@ -77,12 +78,12 @@ pub(super) async fn run(step: StepContext<'_>) -> StepResult {
     }
     lfs.compare_backup(&backup).await?;
     // The Git data is backed up even while the LFS store is unavailable.
-    let live = lfs.compare_live().await.map(|(directory, _)| directory);
+    let live = Live::open(worker, &mut lfs).await;
 
     let times = Times { clock: pending.read_at, corrected: clock_state::corrected_now(db).await? };
     let written = async {
-        let lfs =
-            LfsSource { oids: lfs.oids(|state| !state.is_purged()), live: live.as_ref().ok() };
+        let live = live.as_ref().ok().map(Live::source);
+        let lfs = PointLfs { oids: lfs.oids(|state| !state.is_purged()), live };
         let parent = find_parent(&backup, pending, &chains, &points).await?;
         write_point(worker, attempt, &backup, repository, parent.as_ref(), lfs, times).await
     };
@@ -101,7 +102,7 @@ pub(super) async fn run(step: StepContext<'_>) -> StepResult {
         bytes: manifest.base_bytes + manifest.increment_bytes,
         version: manifest.id.version,
     };
-    let copy_error = explain_missing_lfs(&mut lfs, live, &manifest).await.err();
+    let copy_error = explain_missing_lfs(step, &mut lfs, live, &manifest).await.err();
     // A rotation makes only the backups due that were recorded before it.
     let was_rotated = recovery_key::current(db).await?.is_some_and(|key| key != signing_key);
     pending.stays_due = copy_error.is_some() || was_rotated;
@@ -132,8 +133,9 @@ fn untracked_chains(points: &[ListedPoint], tracked: &[Chain]) -> Vec<Timestamp>
 /// Records the damage that kept LFS objects out of a point. Their repair makes a backup due again.
 /// Fails if the point lacks an object that may be intact.
 async fn explain_missing_lfs(
+    step: StepContext<'_>,
     lfs: &mut RepositoryLfs<'_>,
-    live: Result<LfsDirectory, StepOutcome>,
+    live: Result<Live, StepOutcome>,
     manifest: &Manifest,
 ) -> Result<(), StepOutcome> {
     let first_unexplained = |lfs: &RepositoryLfs<'_>| {
@@ -141,17 +143,53 @@ async fn explain_missing_lfs(
         manifest.missing_lfs.iter().copied().find(|oid| intact.contains(oid))
     };
     if first_unexplained(lfs).is_some() {
-        lfs.check(&live?, &manifest.missing_lfs).await?;
+        match live? {
+            Live::External(directory) => lfs.check(&directory, &manifest.missing_lfs).await?,
+            // Only a comparison of all replicas can tell a loss from an outage.
+            Live::Replicas(_) => {
+                trued_db::storage::lfs::request_comparison(&step.worker.database, lfs.id).await?;
+            }
+        }
     }
     first_unexplained(lfs).map_or(Ok(()), |oid| {
         Err(StepOutcome::failed(format!("cannot copy LFS object {oid} to backup {}", manifest.id)))
     })
 }
 
+/// Where a backup reads new LFS objects.
+enum Live {
+    External(LfsDirectory),
+    Replicas(ReplicatedSource),
+}
+
+impl Live {
+    async fn open(worker: &Worker, lfs: &mut RepositoryLfs<'_>) -> Result<Self, StepOutcome> {
+        match live_store(worker).await.map_err(|error| StepOutcome::failed(error.to_string()))? {
+            LiveStore::External(store) => {
+                let directory = store.directory(lfs.id);
+                lfs.compare_live(&directory).await?;
+                Ok(Self::External(directory))
+            }
+            LiveStore::Fileservers { former } => {
+                let replicas = LfsReplicas::load(&worker.database, &worker.agents, lfs.id).await?;
+                let sizes = lfs.records.iter().map(|(oid, record)| (*oid, record.size)).collect();
+                Ok(Self::Replicas(ReplicatedSource { replicas, former, sizes }))
+            }
+        }
+    }
+
+    fn source(&self) -> &dyn LfsSource {
+        match self {
+            Self::External(directory) => directory,
+            Self::Replicas(replicas) => replicas,
+        }
+    }
+}
+
 /// The LFS objects of a new point.
-struct LfsSource<'a> {
+struct PointLfs<'a> {
     oids: BTreeSet<LfsOid>,
-    live: Option<&'a LfsDirectory>,
+    live: Option<&'a dyn LfsSource>,
 }
 
 /// The time of a new point, by the database's clock and without that clock's known error.
@@ -214,7 +252,7 @@ async fn write_point(
     backup: &RepositoryBackup,
     repository: Repository,
     parent: Option<&Manifest>,
-    lfs: LfsSource<'_>,
+    lfs: PointLfs<'_>,
     times: Times,
 ) -> Result<Manifest, WriteError> {
     let haves = match parent {
@@ -232,7 +270,7 @@ async fn write_point(
         replication_factor: repository.replication_factor,
         labels: labels.remove(&backup.id.0).unwrap_or_default(),
     };
-    let LfsSource { oids: lfs, live: live_lfs } = lfs;
+    let PointLfs { oids: lfs, live: live_lfs } = lfs;
     let taken_at = times.corrected;
     // An ID in the future would make every later one follow it.
     let now = taken_at.min(times.clock);

@@ -9,6 +9,7 @@ use crate::outcome::StepOutcome;
 use crate::snapshot::{Precondition, RepositorySnapshot, StepEndpoints};
 use crate::strict_rules::StrictRules;
 use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use trued_db::storage::{prunes, records, repositories};
 use trued_model::attempt::Attempt;
@@ -106,6 +107,7 @@ impl<'a> StepContext<'a> {
             endpoints,
             precondition,
             restores_redundancy: false,
+            saw_lfs_objects: AtomicBool::new(false),
         }
     }
 }
@@ -126,6 +128,8 @@ pub(super) struct ReplicaContext<'a> {
     /// Follows from the replicas when the step began, because one goal finds both the replicas that
     /// were lost and those that are evacuated.
     restores_redundancy: bool,
+    /// Whether an agent has reported LFS objects with a checksum.
+    saw_lfs_objects: AtomicBool,
 }
 
 impl ReplicaContext<'_> {
@@ -142,6 +146,12 @@ impl ReplicaContext<'_> {
         let Self { worker, attempt, definitions, rules, control, barrier, cadence, target, .. } =
             *self;
         StepContext { worker, attempt, definitions, rules, control, barrier, cadence, target }
+    }
+
+    /// Whether the replicas have LFS objects, by the database or by a checksum of this attempt. A
+    /// database that went back may have forgotten all of them.
+    pub(super) fn has_lfs_copies(&self, snapshot: &RepositorySnapshot) -> bool {
+        snapshot.has_lfs_copies || self.saw_lfs_objects.load(Ordering::Relaxed)
     }
 
     pub(super) fn has_strict_rules(&self) -> bool {
@@ -267,7 +277,12 @@ impl ReplicaContext<'_> {
         let mut waited = Duration::ZERO;
         loop {
             match tokio::time::timeout(PROGRESS_INTERVAL, &mut response).await {
-                Ok(Ok(response)) => return response,
+                Ok(Ok(response)) => {
+                    let has_lfs_objects =
+                        response.as_ref().is_ok_and(|found| found.has_lfs_objects);
+                    self.saw_lfs_objects.fetch_or(has_lfs_objects, Ordering::Relaxed);
+                    return response;
+                }
                 Ok(Err(_)) => {
                     return Err(CallError::TimedOut {
                         fileserver: endpoint.name.clone(),

@@ -11,15 +11,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use trued_backup::RepositoryBackup;
 use trued_db::Database;
-use trued_db::storage::lfs::{self, LfsRecord};
+use trued_db::storage::lfs::{self, LfsRecord, choice};
 use trued_db::write_gate::permit_repair;
+use trued_model::ByteSize;
 use trued_model::id::RepositoryId;
-use trued_model::lfs::LfsState;
+use trued_model::lfs::{LfsState, StoreChoice};
 use trued_model::write_gate::{LfsWrite, Purge};
 use trued_object_store::lfs::{
     LfsCondition, LfsDirectory, LfsListing, LfsObject, LfsOid, LfsStore,
 };
 use trued_object_store::{StoreError, tolerate_refusal};
+use trued_replication::lfs::{LfsError, LiveStore};
 use trued_rpc::CallControl;
 
 /// Records that one statement reads.
@@ -34,7 +36,7 @@ pub(super) struct RepositoryLfs<'a> {
     worker: &'a Worker,
     pub(super) id: RepositoryId,
     pub(super) records: BTreeMap<LfsOid, LfsRecord>,
-    progress: Arc<dyn Fn(u64) + Send + Sync>,
+    pub(super) progress: Arc<dyn Fn(u64) + Send + Sync>,
 }
 
 impl<'a> RepositoryLfs<'a> {
@@ -84,15 +86,21 @@ impl<'a> RepositoryLfs<'a> {
     ) -> Result<LfsListing, StepOutcome> {
         let purged = backup.purge_lfs(self.oids(LfsState::is_purged)).await?;
         let listing = backup.lfs().list().await?;
-        self.record_unknown(&listing, &purged).await?;
+        let is_replicated = matches!(
+            choice::read(self.db()).await?,
+            StoreChoice::Fileservers { .. } | StoreChoice::Moving { .. }
+        );
+        self.record_unknown(&listing.sizes, &purged, is_replicated).await?;
         Ok(listing)
     }
 
-    async fn record_unknown(
+    /// Records the objects and purges that have no record yet. Returns whether there were any.
+    pub(super) async fn record_unknown(
         &mut self,
-        listing: &LfsListing,
+        sizes: &BTreeMap<LfsOid, ByteSize>,
         purged: &BTreeSet<LfsOid>,
-    ) -> Result<(), StepOutcome> {
+        is_replicated: bool,
+    ) -> Result<bool, StepOutcome> {
         let known_purges = self.oids(LfsState::is_purged);
         let new_purges: Vec<_> = purged.difference(&known_purges).map(LfsOid::to_string).collect();
         for oids in new_purges.chunks(ROWS_PER_TRANSACTION) {
@@ -100,9 +108,9 @@ impl<'a> RepositoryLfs<'a> {
         }
 
         let mut unknown = Vec::new();
-        for (oid, size) in &listing.sizes {
+        for (oid, size) in sizes {
             if !self.records.contains_key(oid) {
-                unknown.push(LfsRecord::unchecked(oid.to_string(), *size));
+                unknown.push(LfsRecord::unchecked(oid.to_string(), *size, is_replicated));
             }
         }
         for records in unknown.chunks(ROWS_PER_TRANSACTION) {
@@ -110,20 +118,24 @@ impl<'a> RepositoryLfs<'a> {
             (self.progress)(0);
         }
 
-        if !new_purges.is_empty() || !unknown.is_empty() {
+        let has_changed = !new_purges.is_empty() || !unknown.is_empty();
+        if has_changed {
             self.reload().await?;
         }
-        Ok(())
+        Ok(has_changed)
     }
 
-    /// Like [`Self::compare_backup`] for the LFS store, and records the objects that it has lost.
-    pub(super) async fn compare_live(&mut self) -> Result<(LfsDirectory, LfsListing), StepOutcome> {
-        let live = live_directory(self.worker, self.id)?;
+    /// Like [`Self::compare_backup`], for an external store.
+    pub(super) async fn compare_external(
+        &mut self,
+        live: &LfsDirectory,
+    ) -> Result<LfsListing, StepOutcome> {
         let listing = live.list().await?;
         // These markers are not signed, so they must not delete the backup of a known object.
         let mut purged = listing.purged.clone();
         purged.retain(|oid| !self.records.contains_key(oid));
-        self.record_unknown(&listing, &purged).await?;
+        let is_replicated = false;
+        self.record_unknown(&listing.sizes, &purged, is_replicated).await?;
         for oid in self.oids(LfsState::is_purged) {
             let deleted = if !listing.purged.contains(&oid) {
                 live.purge(oid).await
@@ -135,12 +147,20 @@ impl<'a> RepositoryLfs<'a> {
             tolerate_refusal(deleted)?;
             (self.progress)(0);
         }
+        Ok(listing)
+    }
 
+    /// Like [`Self::compare_external`], and records the objects that the store has lost.
+    pub(super) async fn compare_live(
+        &mut self,
+        live: &LfsDirectory,
+    ) -> Result<LfsListing, StepOutcome> {
+        let listing = self.compare_external(live).await?;
         let differs =
             |(oid, record): &(&LfsOid, &LfsRecord)| listing.sizes.get(*oid) != Some(&record.size);
         let suspects: Vec<_> = self.records.iter().filter(differs).map(|(oid, _)| *oid).collect();
-        self.check(&live, &suspects).await?;
-        Ok((live, listing))
+        self.check(live, &suspects).await?;
+        Ok(listing)
     }
 
     /// Reads those of the `suspects` that are recorded as intact, and records their condition.
@@ -172,6 +192,7 @@ impl<'a> RepositoryLfs<'a> {
     /// copy is intact.
     pub(super) async fn repair(
         &self,
+        store: &LfsStore,
         oid: LfsOid,
         live: Option<&LfsDirectory>,
         backup: Option<&LfsDirectory>,
@@ -182,9 +203,7 @@ impl<'a> RepositoryLfs<'a> {
         {
             return Ok(Some(object));
         }
-        let (Some(backup), Some(store)) = (backup, &self.worker.stores.lfs) else {
-            return Ok(None);
-        };
+        let Some(backup) = backup else { return Ok(None) };
         let (object, body) = backup.download(oid).await?;
         let progress = Arc::clone(&self.progress);
         let body = body.inspect_ok(move |chunk| progress(chunk.len() as u64)).boxed();
@@ -245,20 +264,32 @@ impl From<StoreError> for StepOutcome {
     }
 }
 
-/// Postpones the attempt while the LFS store fails its probes, which has its own health code.
-pub(super) fn wait_for_store(worker: &Worker) -> Result<(), StepOutcome> {
-    let Some(problem) = worker.stores.lfs.as_ref().and_then(LfsStore::problem) else {
-        return Ok(());
-    };
-    Err(StepOutcome::Unavailable(format!("the LFS store is unavailable: {problem}")))
+impl From<LfsError> for StepOutcome {
+    fn from(error: LfsError) -> Self {
+        match error {
+            LfsError::Off => Self::Stale(error.to_string()),
+            // The heartbeat reports a worker with the wrong store, and another may have the right one.
+            LfsError::WrongStore(_) | LfsError::Refused(_) => Self::Unavailable(error.to_string()),
+            LfsError::Database(error) => error.into(),
+            LfsError::Purged | LfsError::Store(_) => Self::failed(error.to_string()),
+        }
+    }
 }
 
-pub(super) fn live_directory(
-    worker: &Worker,
-    id: RepositoryId,
-) -> Result<LfsDirectory, StepOutcome> {
-    let directory = worker.stores.lfs.as_ref().map(|store| store.directory(id));
-    directory.ok_or_else(|| StepOutcome::failed(format!("set lfs.url on worker {}", worker.name)))
+/// Returns where the objects are. Postpones the attempt while an external store fails its probes,
+/// which has its own health code.
+pub(super) async fn wait_for_store(worker: &Worker) -> Result<LiveStore, StepOutcome> {
+    let store = live_store(worker).await?;
+    if let LiveStore::External(external) = &store
+        && let Some(problem) = external.problem()
+    {
+        return Err(StepOutcome::Unavailable(format!("the LFS store is unavailable: {problem}")));
+    }
+    Ok(store)
+}
+
+pub(super) async fn live_store(worker: &Worker) -> Result<LiveStore, LfsError> {
+    LiveStore::load(&worker.database, worker.stores.lfs.as_ref()).await
 }
 
 pub(super) fn parse_oid(record: &LfsRecord) -> Result<LfsOid, StepOutcome> {

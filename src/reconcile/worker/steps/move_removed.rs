@@ -9,7 +9,7 @@ use super::redundancy::{confirm_replicas, is_trusted};
 use super::remove::quarantine;
 use super::resync::transfer_outcome;
 use super::resync_request::{ResyncMode, build_request};
-use super::{ReplicaContext, StepContext, StepResult};
+use super::{ReplicaContext, StepContext, StepResult, lfs_copies};
 use crate::Worker;
 use crate::outcome::{StepOutcome, rpc_error_code};
 use crate::snapshot::{RepositorySnapshot, StepEndpoints};
@@ -92,7 +92,8 @@ async fn copy(
 
     prunes::inherit(db, ctx.repository, Some(source), destination).await?;
     require_written(removed_replicas::invalidate(db, destination_replica(ctx)).await?)?;
-    let response = transfer(ctx, snapshot).await?;
+    let mut response = transfer(ctx, snapshot).await?;
+    response.moved += lfs_copies::fill_destination(ctx, snapshot).await?;
     if Some(response.checksum) != snapshot.repository.checksum {
         return Err(StepOutcome::failed("the copy does not have the authoritative checksum"));
     }
@@ -163,6 +164,8 @@ async fn release(ctx: &ReplicaContext<'_>, snapshot: &RepositorySnapshot) -> Ste
     if confirmed.is_empty() || (replica.in_sync && !unconfirmed.is_empty()) {
         return Err(StepOutcome::Unavailable("cannot confirm the other replicas".into()));
     }
+
+    lfs_copies::hand_over(ctx, snapshot, confirmed.clone(), confirmed.len()).await?;
 
     // Without this record on any disk, a rebuild of the database would revive the repository.
     let unmarked = removed_replicas::without_record(db, ctx.repository).await?;

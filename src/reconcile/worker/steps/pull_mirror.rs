@@ -21,13 +21,14 @@ use trued_model::checksum::RefTarget;
 use trued_model::finding::Subject;
 use trued_model::humanize::{format_count, truncate};
 use trued_model::id::RepositoryId;
-use trued_model::lfs::LfsState;
+use trued_model::lfs::{LfsState, StoreChoice};
 use trued_model::mirror::{EmptiedUpstream, MirrorHold, is_skipped, matches_pattern, plan_pull};
 use trued_model::push::RefUpdateError;
 use trued_model::wire::push::RefCommand;
 use trued_model::write_gate::{Actor, Permit, RefWrite};
 use trued_object_store::StoreError;
-use trued_object_store::lfs::{LfsObject, LfsStore};
+use trued_object_store::lfs::LfsObject;
+use trued_replication::lfs::{LfsError, LiveStore};
 use trued_replication::push;
 use trued_rpc::CallControl;
 use trued_upstream::{Denied, RemoteRefs, Upstream};
@@ -259,12 +260,10 @@ impl Pull<'_> {
     }
 
     async fn lacks_lfs_objects(&self, warning: Option<&str>) -> trued_db::Result<bool> {
-        if self.worker.stores.lfs.is_none() {
-            return Ok(false);
-        }
         let db = &self.worker.database;
         let id = self.mirror.repository_id;
-        Ok(warning.is_some() || !lfs::oldest(db, id, LfsState::Lost, 1).await?.is_empty())
+        let lacks = warning.is_some() || !lfs::oldest(db, id, LfsState::Lost, 1).await?.is_empty();
+        Ok(lacks && lfs::choice::read(db).await? != StoreChoice::Off)
     }
 
     async fn record_full_scan(&self, warning: Option<&str>) -> trued_db::Result<()> {
@@ -283,14 +282,18 @@ impl Pull<'_> {
         upstream: &Upstream,
         objects: &[LfsObject],
     ) -> anyhow::Result<Option<String>> {
-        let Some(store) = &self.worker.stores.lfs else {
-            let warning = "LFS objects are not copied, because lfs.url is not set";
-            return Ok((!objects.is_empty()).then(|| warning.to_owned()));
+        if objects.is_empty() {
+            return Ok(None);
+        }
+        let store = match super::lfs::live_store(self.worker).await {
+            Err(LfsError::Database(error)) => return Err(error.into()),
+            Err(error) => return Ok(Some(format!("LFS objects are not copied: {error}"))),
+            Ok(store) => store,
         };
         let Mirror { error, now, due_at, .. } = self.mirror;
         let keeps_failing = now.since(*due_at) > LFS_GRACE_PERIOD
             && error.as_ref().is_some_and(|error| error.starts_with(LFS_FAILED));
-        let copy = self.download_lfs(upstream, store, objects);
+        let copy = self.download_lfs(upstream, &store, objects);
         match self.without_deadline("copying LFS objects", copy).await.context(LFS_FAILED) {
             Ok(0) => Ok(None),
             Ok(count) => Ok(Some(format!(
@@ -306,7 +309,7 @@ impl Pull<'_> {
     async fn download_lfs(
         &self,
         upstream: &Upstream,
-        store: &LfsStore,
+        store: &LiveStore,
         objects: &[LfsObject],
     ) -> anyhow::Result<usize> {
         let db = &self.worker.database;
@@ -314,10 +317,13 @@ impl Pull<'_> {
         let mut needed = Vec::new();
         for object in objects {
             let record = lfs::find(db, id, vec![object.oid.to_string()]).await?.pop();
-            let is_needed = match record.map(|record| record.state) {
-                Some(LfsState::Intact) => store.size(id, &object.oid).await? != Some(object.size),
-                Some(state) => state.is_damaged(),
-                None => !store.is_purged(id, &object.oid).await?,
+            let is_needed = match (record.map(|record| record.state), store) {
+                (Some(LfsState::Intact), LiveStore::External(store)) => {
+                    store.size(id, &object.oid).await? != Some(object.size)
+                }
+                (Some(state), _) => state.is_damaged(),
+                (None, LiveStore::External(store)) => !store.is_purged(id, &object.oid).await?,
+                (None, LiveStore::Fileservers { .. }) => true,
             };
             if is_needed {
                 needed.push(*object);
@@ -327,13 +333,13 @@ impl Pull<'_> {
         let stored = &AtomicUsize::new(0);
         let result = upstream
             .download_lfs(&needed, |object, body| async move {
-                match store.upload(id, &object, body).await {
+                let permit = self.permit.for_lfs();
+                match store.upload(db, &self.worker.agents, permit, object, body).await {
                     // The upstream's copy is corrupt, and is counted as not stored.
-                    Err(StoreError::Mismatch(_)) => return Ok(()),
+                    Err(LfsError::Store(StoreError::Mismatch(_))) => return Ok(()),
+                    Err(LfsError::Purged) => {}
                     result => result?,
                 }
-                lfs::record_stored(db, self.permit.for_lfs(), &object.oid.to_string(), object.size)
-                    .await?;
                 stored.fetch_add(1, Ordering::Relaxed);
                 anyhow::Ok(())
             })

@@ -5,22 +5,25 @@
 //! deletes the files, and the result is recorded. The step is idempotent. It needs only a
 //! tombstone, not a repository row.
 //!
-//! The LFS objects of a removed repository are deleted once no replica can restore it. That happens
-//! before the result is recorded, so an interrupted deletion is repeated.
+//! The agent deletes its LFS objects with its last replica. Those in an external store are deleted
+//! once no replica can restore the removed repository. That happens before the result is recorded,
+//! so an interrupted deletion is repeated.
 
 use super::progress::report_phase;
 use super::redundancy::{
     confirm_allowed_replicas, confirm_other_replicas, confirm_replicas, readable_replicas,
 };
-use super::{ReplicaContext, StepContext, StepResult};
+use super::{ReplicaContext, StepContext, StepResult, lfs_copies};
 use crate::outcome::StepOutcome;
 use crate::snapshot::{StepEndpoints, reachable_endpoint};
 use std::time::{Duration, Instant};
 use trued_db::storage::guards::WriteOutcome;
+use trued_db::storage::lfs::choice;
 use trued_db::storage::purges::{self, PendingPurge, PurgeDecision};
 use trued_db::storage::scrubs;
 use trued_db::topology::fileservers;
 use trued_model::id::FileserverId;
+use trued_model::lfs::StoreChoice;
 use trued_model::step::Step;
 use trued_model::units::format_rounded_size;
 use trued_model::wire::{PurgeRequest, PurgeTarget, calls};
@@ -47,7 +50,7 @@ pub(super) async fn run(step: StepContext<'_>) -> StepResult {
     };
     let ctx = step.with_endpoints(repository, endpoints);
 
-    let Evidence { confirmed, stored_name } = check_redundancy(&ctx).await?;
+    let Evidence { confirmed, stored_name, keeps_lfs_objects } = check_redundancy(&ctx).await?;
     let epoch = attempt.epoch;
     let path = assignment.path.as_deref();
     let name = stored_name.as_deref();
@@ -80,7 +83,7 @@ pub(super) async fn run(step: StepContext<'_>) -> StepResult {
         Some(path) => PurgeTarget::Quarantined { path: path.clone() },
         None => PurgeTarget::Active { reason: format!("purged for goal {}", attempt.goal) },
     };
-    let request = PurgeRequest { target, version };
+    let request = PurgeRequest { target, version, keeps_lfs_objects };
     let response = worker.agents.run(calls::Purge, &endpoint, ctx.scope(), &request, control).await;
     let response = response.map_err(|error| StepOutcome::from_rpc_error(error, None))?;
     if path.is_none() {
@@ -103,6 +106,10 @@ pub(super) async fn run(step: StepContext<'_>) -> StepResult {
 /// A fork that may have been acknowledged has no tombstone.
 async fn delete_lfs_objects(ctx: &ReplicaContext<'_>) -> Result<(), StepOutcome> {
     let Some(store) = &ctx.worker.stores.lfs else { return Ok(()) };
+    // `lfs.url` may name a store that the fleet has left, and that no longer exists.
+    if matches!(choice::read(&ctx.worker.database).await?, StoreChoice::Fileservers { .. }) {
+        return Ok(());
+    }
     let is_final = ctx.load_snapshot().await?.is_none_or(|snapshot| {
         snapshot.repository.removed_at.is_some()
             && !snapshot.replicas.iter().any(|replica| replica.in_sync)
@@ -130,13 +137,16 @@ struct Evidence {
     confirmed: Vec<FileserverId>,
     /// The repository name stored next to the replica, unless it is quarantined.
     stored_name: Option<String>,
+    /// Whether the LFS objects on the fileserver belong to a replica that stays.
+    keeps_lfs_objects: bool,
 }
 
 async fn check_redundancy(ctx: &ReplicaContext<'_>) -> Result<Evidence, StepOutcome> {
     let is_quarantined = ctx.attempt.assignment.path.is_some();
-    let confirmed = match ctx.load_snapshot().await? {
+    let snapshot = ctx.load_snapshot().await?;
+    let mut confirmed = match &snapshot {
         Some(snapshot) if is_quarantined && !ctx.rules.allow(ctx.destination_id()) => {
-            let allowed = confirm_allowed_replicas(ctx, &snapshot).await?;
+            let allowed = confirm_allowed_replicas(ctx, snapshot).await?;
             let required = snapshot.repository.replication_factor;
             if allowed.len() < usize::try_from(required).unwrap_or(usize::MAX) {
                 return Err(StepOutcome::Unavailable(format!(
@@ -151,11 +161,18 @@ async fn check_redundancy(ctx: &ReplicaContext<'_>) -> Result<Evidence, StepOutc
             return Ok(Evidence::default());
         }
         Some(snapshot) if is_quarantined => {
-            confirm_replicas(ctx, &snapshot, readable_replicas(&snapshot)).await?
+            confirm_replicas(ctx, snapshot, readable_replicas(snapshot)).await?
         }
-        Some(snapshot) => confirm_other_replicas(ctx, &snapshot, ctx.destination_id()).await?,
+        Some(snapshot) => confirm_other_replicas(ctx, snapshot, ctx.destination_id()).await?,
         None => Vec::new(),
     };
     let stored_name = if is_quarantined { None } else { ctx.stored_repository_name().await? };
-    Ok(Evidence { confirmed, stored_name })
+    let live = snapshot.filter(|snapshot| snapshot.repository.removed_at.is_none());
+    let keeps_lfs_objects =
+        live.as_ref().is_some_and(|live| live.replica(ctx.destination_id()).is_some());
+    if let Some(live) = live.filter(|_| !keeps_lfs_objects) {
+        let needed = confirmed.len().min(live.repository.replication_factor as usize);
+        confirmed = lfs_copies::hand_over(ctx, &live, confirmed, needed).await?;
+    }
+    Ok(Evidence { confirmed, stored_name, keeps_lfs_objects })
 }

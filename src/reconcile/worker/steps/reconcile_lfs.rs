@@ -1,5 +1,7 @@
-//! The reconcile-lfs step: compares the records with both stores, restores damaged objects and
-//! completes purges.
+//! The reconcile-lfs step: compares the records with the live objects and the backup, replaces
+//! damaged copies and completes purges.
+
+mod replicated;
 
 use super::backup::open_if_enabled;
 use super::lfs::{RepositoryLfs, StoreErrors, wait_for_store};
@@ -13,10 +15,11 @@ use trued_model::lfs::LfsState;
 use trued_model::write_gate::LfsWrite;
 use trued_object_store::StoreError;
 use trued_object_store::lfs::{LfsDirectory, LfsListing, LfsOid};
+use trued_replication::lfs::LiveStore;
 
 pub(super) async fn run(step: StepContext<'_>) -> StepResult {
     let StepContext { worker, control, .. } = step;
-    wait_for_store(worker)?;
+    let store = wait_for_store(worker).await?;
     let mut lfs = RepositoryLfs::load(worker, step.repository()?, control).await?;
     // A purge that the comparison discovers in the second store has not reached the first.
     let purging = lfs.select(|state| state == LfsState::Purging);
@@ -29,7 +32,14 @@ pub(super) async fn run(step: StepContext<'_>) -> StepResult {
     };
     // Losses are reported even while the backup store is unavailable.
     let compared = compare_backup.await;
-    let (live, live_listing) = lfs.compare_live().await?;
+    let store = match store {
+        LiveStore::External(store) => store,
+        LiveStore::Fileservers { former } => {
+            return replicated::run(step, lfs, &purging, former.as_ref(), compared).await;
+        }
+    };
+    let live = store.directory(lfs.id);
+    let live_listing = lfs.compare_live(&live).await?;
     let backup = compared?;
 
     // The comparisons pass over an object that a store refuses to delete. Its purge is not
@@ -54,7 +64,8 @@ pub(super) async fn run(step: StepContext<'_>) -> StepResult {
     for (oid, record) in lfs.select(LfsState::is_damaged) {
         let live_copy = live_listing.sizes.contains_key(&oid).then_some(&live);
         let backup_copy = backup.as_ref().filter(|(_, listing)| listing.sizes.contains_key(&oid));
-        match lfs.repair(oid, live_copy, backup_copy.map(|(directory, _)| directory)).await {
+        match lfs.repair(&store, oid, live_copy, backup_copy.map(|(directory, _)| directory)).await
+        {
             Ok(Some(object)) => {
                 let permit = permit_repair(LfsWrite::Repair, lfs.id)?;
                 lfs::record_stored(lfs.db(), permit, &record.oid, object.size).await?;

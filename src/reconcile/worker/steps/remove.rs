@@ -2,8 +2,8 @@
 //!
 //! The worker requests fenced checksums at one version from the other replicas that count towards
 //! the replication factor. It records the intent only if those with the authoritative checksum meet
-//! that factor. Only then does the agent quarantine the replica. This step never deletes or creates
-//! data.
+//! that factor. Only then does the agent quarantine the replica. This step never deletes data. It
+//! first gives the other replicas any LFS object that they lack.
 //!
 //! Any later attempt can finish an interrupted removal: after a crash the replica may already be
 //! quarantined, and quarantining is idempotent. The other replicas are checked again first. If the
@@ -11,7 +11,7 @@
 
 use super::compare::replica_ahead_outcome;
 use super::redundancy::confirm_other_replicas;
-use super::{ReplicaContext, StepContext, StepResult, is_corrupt_or_missing};
+use super::{ReplicaContext, StepContext, StepResult, is_corrupt_or_missing, lfs_copies};
 use crate::outcome::StepOutcome;
 use crate::snapshot::RepositorySnapshot;
 use trued_db::route_leases;
@@ -44,9 +44,21 @@ async fn begin(
     mut snapshot: RepositorySnapshot,
 ) -> Result<RepositorySnapshot, StepOutcome> {
     let fileserver_id = ctx.destination_id();
+    let mut with_lfs = None;
     for round in 1..=ctx.worker.settings.max_rounds {
         check_target(ctx, &snapshot, fileserver_id).await?;
-        let confirmed = confirm_other_replicas(ctx, &snapshot, fileserver_id).await?;
+        let mut confirmed = confirm_other_replicas(ctx, &snapshot, fileserver_id).await?;
+        let factor = snapshot.repository.replication_factor as usize;
+        if with_lfs.is_none() && ctx.has_lfs_copies(&snapshot) && confirmed.len() >= factor {
+            with_lfs = Some(lfs_copies::hand_over(ctx, &snapshot, confirmed, factor).await?);
+            // That may have taken hours, and a busy repository must not have to repeat it.
+            ctx.pause_pushes(round).await?;
+            snapshot = ctx.revalidate().await?;
+            confirmed = confirm_other_replicas(ctx, &snapshot, fileserver_id).await?;
+        }
+        if let Some(with_lfs) = &with_lfs {
+            confirmed.retain(|id| with_lfs.contains(id));
+        }
         failpoint("removal.confirmed");
         let db = &ctx.worker.database;
         let version = snapshot.repository.version;
@@ -96,8 +108,13 @@ async fn check_target(
 /// Finishes an interrupted removal whose replica is already in state `removing`.
 pub(super) async fn finish(ctx: &ReplicaContext<'_>, snapshot: &RepositorySnapshot) -> StepResult {
     let fileserver_id = ctx.destination_id();
-    let healthy = confirm_other_replicas(ctx, snapshot, fileserver_id).await?.len();
-    if healthy >= usize::try_from(snapshot.repository.replication_factor).unwrap_or(usize::MAX) {
+    let factor = snapshot.repository.replication_factor as usize;
+    let mut confirmed = confirm_other_replicas(ctx, snapshot, fileserver_id).await?;
+    if confirmed.len() >= factor {
+        confirmed = lfs_copies::hand_over(ctx, snapshot, confirmed, factor).await?;
+    }
+    let healthy = confirmed.len();
+    if healthy >= factor {
         return quarantine(ctx, snapshot).await;
     }
 

@@ -11,7 +11,7 @@
 use super::catch_up::catch_up;
 use super::compare::replica_ahead_outcome;
 use super::resync::{sync_from_source, transfer_outcome};
-use super::{ReplicaContext, StepContext, StepResult};
+use super::{ReplicaContext, StepContext, StepResult, lfs_copies};
 use crate::outcome::{StepOutcome, require_written, rpc_error_code};
 use crate::snapshot::RepositorySnapshot;
 use trued_db::storage::guards::WriteOutcome;
@@ -75,6 +75,7 @@ pub(super) async fn create_replica(
     require_written(begin_copy(db, ctx.repository, destination, source, ctx.epoch()).await?)?;
 
     let mut response = transfer(ctx, snapshot).await?;
+    response.moved += lfs_copies::fill_destination(ctx, snapshot).await?;
     ctx.wait_for_batch().await;
     let in_sync = publish(ctx, snapshot, Some(&mut response), leaving).await?;
     let mut message = response.message;

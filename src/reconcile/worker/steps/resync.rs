@@ -5,7 +5,7 @@
 use super::compare::compare_all;
 use super::resync_request::{ResyncMode, build_request, last_in_sync};
 use super::verify::record_object_check;
-use super::{ReplicaContext, StepContext, StepResult};
+use super::{ReplicaContext, StepContext, StepResult, lfs_copies};
 use crate::outcome::{StepOutcome, require_written, rpc_error_code};
 use crate::snapshot::RepositorySnapshot;
 use trued_db::rebuild::overruled;
@@ -21,6 +21,8 @@ use trued_rpc::CallError;
 pub(super) async fn run(step: StepContext<'_>) -> StepResult {
     let (ctx, snapshot) = step.load_replica(RepositorySnapshot::require_replica).await?;
     let mut response = sync_from_source(&ctx, &snapshot).await?;
+    // This precedes the record of the replica, after which no step might come.
+    lfs_copies::request_comparison(&ctx, &snapshot).await?;
     let in_sync = compare_all(&ctx, &mut response, snapshot.repository.version).await?;
     let mut message = response.message;
     if !in_sync {

@@ -1,7 +1,7 @@
 //! The verify step: checks a replica on disk and records the result.
 
 use super::compare::is_outdated;
-use super::{ReplicaContext, StepContext, StepResult, is_corrupt_or_missing};
+use super::{ReplicaContext, StepContext, StepResult, is_corrupt_or_missing, lfs_copies};
 use crate::outcome::{StepOutcome, require_written};
 use crate::snapshot::RepositorySnapshot;
 use trued_db::storage::guards::WriteOutcome;
@@ -30,6 +30,8 @@ pub(super) async fn record_verification(
     mut snapshot: RepositorySnapshot,
     mut response: VerifyResponse,
 ) -> StepResult {
+    // The record clears the agent's flag, which may have been about an LFS object.
+    lfs_copies::request_comparison(ctx, &snapshot).await?;
     for round in 1..=ctx.worker.settings.max_rounds {
         if response.deep {
             record_object_check(ctx, ctx.destination_id(), &response).await?;

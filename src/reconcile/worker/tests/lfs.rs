@@ -48,7 +48,9 @@ impl Fixture {
         let backup_store = open("backup");
         backups::publish_store(fleet.db(), Some(&backup_store.url().to_string())).await.unwrap();
         worker.stores.backup = Some(backup_store);
-        worker.stores.lfs = Some(LfsStore::new(open("live"), &name));
+        let live_store = open("live");
+        lfs::choice::choose_external(fleet.db(), &live_store.url().to_string()).await.unwrap();
+        worker.stores.lfs = Some(LfsStore::new(live_store, &name));
         fleet.start(worker);
         Self { fleet, root, live, backup, attempts: 0 }
     }

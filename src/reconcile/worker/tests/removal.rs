@@ -324,6 +324,7 @@ on_each_engine! {
         repositories::remove(fleet.db(), permit(Remove, id)).await.unwrap();
         let mut worker = fleet.worker(fast_settings());
         worker.stores.lfs = Some(LfsStore::new(store.clone(), "fleet"));
+        trued_db::storage::lfs::choice::choose_external(fleet.db(), &url.to_string()).await.unwrap();
         fleet.start(worker);
         // Separate goals avoid the backoff after a failure.
         let purge = async |goal: &str, number: usize| {
@@ -372,6 +373,7 @@ on_each_engine! {
         }
         let mut worker = fleet.worker(fast_settings());
         worker.stores.lfs = Some(LfsStore::new(store.clone(), "fleet"));
+        trued_db::storage::lfs::choice::choose_external(fleet.db(), &url.to_string()).await.unwrap();
         fleet.start(worker);
 
         repositories::abandon_import(fleet.db(), id).await.unwrap();

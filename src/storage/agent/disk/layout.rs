@@ -12,6 +12,9 @@
 //! ROOT/repositories/ab/cd/<id>.seen     fingerprint after the agent's last write
 //! ROOT/repositories/ab/cd/<id>.lock     locked (flock) by writers and their git processes
 //! ROOT/repositories/ab/cd/<id>.record   the repository's signed record, for a rebuild
+//! ROOT/lfs/ab/cd/<id>/<oid>             LFS object of that replica, or of a quarantined one
+//! ROOT/lfs/ab/cd/<id>/<oid>.crc         checksums of its blocks, if it has several
+//! ROOT/lfs/ab/cd/<id>/<oid>.purged      marker of a purged object
 //! ROOT/bases/<base>/                    cached base: links that forks share, and their record
 //! ROOT/bases/<base>/top-ups/<hash>/     cached pack of what a set of tips adds to that base
 //! ROOT/staging/base-<number>            entry of that cache while it is added or removed
@@ -22,6 +25,7 @@
 //! ROOT/staging/<id>-<ingest>-push       objects of a push that is not yet prepared
 //! ROOT/staging/merge-<random>           objects of a merge that the content API is building
 //! ROOT/staging/archive-<random>         repository without refs, for an archive of that API
+//! ROOT/staging/lfs-<random>             LFS object that is being received
 //! ROOT/quarantine/<id>-<time>.git       quarantined replica; a .json file records the reason
 //! ROOT/journal/ab/cd/<id>.json          highest epochs and fence
 //! ROOT/journal/ab/cd/<id>.draft         the same file, until its creation is durable
@@ -140,6 +144,16 @@ impl RootLayout {
     /// The Git directory of a replica.
     pub fn repository(&self, id: RepositoryId) -> PathBuf {
         sharded_path(&self.repositories(), id, "git")
+    }
+
+    /// The directory that contains all LFS objects.
+    pub fn lfs(&self) -> PathBuf {
+        self.root.join("lfs")
+    }
+
+    /// The directory of a repository's LFS objects.
+    pub fn lfs_objects(&self, id: RepositoryId) -> PathBuf {
+        sharded_path(&self.lfs(), id, "lfs").with_extension("")
     }
 
     pub fn identity(&self, id: RepositoryId) -> PathBuf {

@@ -22,10 +22,12 @@ use trued_model::fleet::ObjectFormat;
 use trued_model::grant::GRANT_HEADER;
 use trued_model::humanize::error_chain;
 use trued_model::id::RepositoryId;
-use trued_model::wire::query::{ReleaseQuery, ServiceQuery};
+use trued_model::lfs::LfsObject;
+use trued_model::wire::query::{LfsQuery, ReleaseQuery, ServiceQuery};
 use trued_model::wire::read::{InspectRequest, InspectResponse};
 use trued_model::wire::route::{Empty, Invocation, Payload};
 use trued_model::wire::{Manifest, ManifestFile, RpcError, RpcErrorCode, calls, scope};
+use trued_runtime::body::{ByteStream, with_idle_timeout};
 use trued_runtime::telemetry::traces;
 
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -158,6 +160,21 @@ impl<'a> PeerClient<'a> {
             let _ = self.fetch_body(&call).await;
         } else {
             let _ = self.send(&call, 0).await;
+        }
+    }
+
+    /// Streams an LFS object. The caller verifies it.
+    pub(super) async fn lfs_object(
+        &self,
+        id: RepositoryId,
+        object: LfsObject,
+    ) -> Result<ByteStream, RpcError> {
+        let scope = scope::LfsObject { repository: id, oid: object.oid };
+        let query = LfsQuery { size: object.size.as_u64(), offset: 0 };
+        match self.send(&Invocation::new(calls::DownloadLfsObject, scope, &query), 0).await {
+            Ok(response) => Ok(with_idle_timeout(response.bytes_stream(), IDLE_TIMEOUT)),
+            Err(RequestFailure::Permanent(rpc_error)) => Err(rpc_error),
+            Err(RequestFailure::Retryable(reason)) => Err(self.source_error(&reason)),
         }
     }
 

@@ -35,8 +35,12 @@ pub async fn prune(
 
     let layout = store.layout.clone();
     let bases = Arc::clone(&store.bases);
+    let lfs = Arc::clone(&store.lfs);
     disk::blocking(move || {
         let quarantined = remove_leftovers(&layout, id)?;
+        if repack.is_none() {
+            lfs.delete_all(id)?;
+        }
         // This comes last, because the leftovers may link a base.
         bases.forget_source(id)?;
         let orphan = repack.is_none() && fs::symlink_metadata(layout.repository(id)).is_ok();

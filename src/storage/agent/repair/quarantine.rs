@@ -88,9 +88,12 @@ pub async fn quarantine(
     let now = clock::now();
     let planned = disk::blocking(move || {
         reject_if_ahead(&layout, id, version)?;
-        let Some((planned, metadata)) = PlannedMove::new(&layout, id, reason, now)? else {
+        let Some((mut planned, mut metadata)) = PlannedMove::new(&layout, id, reason, now)? else {
             return Ok(None);
         };
+        // The LFS objects stay in place, but the purge of this entry frees them.
+        planned.bytes += disk::unshared_usage(&layout.lfs_objects(id));
+        metadata.bytes = planned.bytes;
         ballast::make_room_for_record(&layout);
         planned.write_metadata(&metadata, Durability::Atomic)?;
         Ok(Some(planned))
@@ -100,7 +103,16 @@ pub async fn quarantine(
     let layout = store.layout.clone();
     let Some(planned) = planned else {
         store.record_write(id).await;
-        return disk::blocking(move || finish_earlier_move(&layout, id)).await;
+        let lfs = Arc::clone(&store.lfs);
+        return disk::blocking(move || {
+            let response = finish_earlier_move(&layout, id)?;
+            // The replica was lost, so no purge will come for its LFS objects.
+            if response.path.is_none() {
+                lfs.delete_all(id)?;
+            }
+            Ok(response)
+        })
+        .await;
     };
     let synced = store.syncs.sync(id, vec![planned.metadata_path(), layout.quarantine()]).await;
     let parents = disk::parents(&planned.from, &planned.to);
@@ -121,6 +133,7 @@ pub async fn quarantine(
 
     let synced = store.syncs.sync(id, parents).await;
     store.record_write(id).await;
+    store.inventory.resize_lfs(id, |_| ByteSize::ZERO);
     synced?;
     let layout = store.layout.clone();
     disk::blocking(move || remove_identity(&layout, id)).await?;
@@ -343,7 +356,8 @@ fn latest_entry(
     Ok(latest.and_then(|name| describe_entry(layout, name)))
 }
 
-/// Deletes the requested replica. Succeeds if it does not exist.
+/// Deletes the requested replica, and with the last one the repository's LFS objects. Succeeds if
+/// it does not exist.
 ///
 /// Only quarantined replicas are deleted. A live replica is first renamed into quarantine, so that
 /// readers never see a partial one. The metadata file is deleted last, so that an interrupted purge
@@ -397,8 +411,18 @@ pub async fn purge(
 
     // Also if nothing existed, because an earlier attempt may have failed here.
     let bases = Arc::clone(&store.bases);
-    disk::blocking(move || bases.sweep_if_due(id)).await?;
-    Ok(response)
+    let layout = store.layout.clone();
+    let lfs = Arc::clone(&store.lfs);
+    let keeps_lfs_objects = request.keeps_lfs_objects;
+    let lfs_bytes = disk::blocking(move || {
+        bases.sweep_if_due(id)?;
+        let is_unused = !keeps_lfs_objects
+            && layout.lfs_objects(id).exists()
+            && latest_entry(&layout, id)?.is_none();
+        if is_unused { lfs.delete_all(id) } else { Ok(ByteSize::ZERO) }
+    })
+    .await?;
+    Ok(PurgeResponse { bytes: response.bytes + lfs_bytes, ..response })
 }
 
 #[cfg(test)]

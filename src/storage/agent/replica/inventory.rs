@@ -96,6 +96,10 @@ struct InventoryState {
     recent: RecentUses,
     /// Total size of all entries.
     used: ByteSize,
+    /// The size of each replica's LFS objects, if it has any.
+    lfs_sizes: HashMap<RepositoryId, ByteSize>,
+    /// The sum of `lfs_sizes`.
+    lfs_used: ByteSize,
     /// Entries whose replica exists.
     replicas: usize,
     shared: SharedInodes,
@@ -274,6 +278,13 @@ impl Inventory {
         let mut inner = self.inner.lock();
         inner.failed.record_failure(id);
         inner.invalidate_cache(id);
+        drop(inner);
+        self.flag_changed(id);
+    }
+
+    /// Flags the repository for a verification that need not check its Git objects.
+    pub(crate) fn flag_changed(&self, id: RepositoryId) {
+        let mut inner = self.inner.lock();
         if inner.entries.get(&id).is_some_and(|entry| entry.observed.is_some() && !entry.changed) {
             inner.update_entry(id, |entry| entry.changed = true);
         }
@@ -401,7 +412,16 @@ impl Inventory {
     /// Returns the total size of all repositories and cached bases. A shared file counts once.
     pub(crate) fn used(&self) -> ByteSize {
         let inner = self.inner.lock();
-        inner.used.saturating_sub(inner.shared.repeated) + inner.shared.cached
+        inner.used.saturating_sub(inner.shared.repeated) + inner.shared.cached + inner.lfs_used
+    }
+
+    /// Changes the size of a replica's LFS objects.
+    pub(crate) fn resize_lfs(&self, id: RepositoryId, resize: impl FnOnce(ByteSize) -> ByteSize) {
+        let mut inner = self.inner.lock();
+        let before = inner.lfs_sizes.remove(&id).unwrap_or_default();
+        let after = resize(before);
+        inner.lfs_sizes.extend(after.nonzero().map(|size| (id, size)));
+        inner.lfs_used = inner.lfs_used.saturating_sub(before) + after;
     }
 
     pub(crate) fn replica_count(&self) -> usize {

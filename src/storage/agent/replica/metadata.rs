@@ -27,6 +27,7 @@ pub async fn checksum(
             journal_version: replica.version,
             record_version: super::inventory::read_record_version(&layout, id)
                 .map_err(|error| disk::io_error("cannot read", &layout.record(id), &error))?,
+            has_lfs_objects: layout.lfs_objects(id).is_dir(),
         })
     })
     .await?;

@@ -11,6 +11,7 @@ use super::base::BaseCache;
 use super::fetch_cache::{FetchCache, Scope};
 use super::file_checksums::FileChecksums;
 use super::inventory::{ChangedFiles, Fingerprint, Inventory, TrackedChange};
+use super::lfs::LfsCopies;
 use super::pack_checker::{PackChecker, PackCheckerMode};
 use super::peer_connector::PeerConnector;
 use super::pins::PackPins;
@@ -67,6 +68,7 @@ pub struct ReplicaStore {
     pub(crate) space: Arc<SpaceTracker>,
     /// Shared with the epoch registry, which knows when a push waits for a writer.
     pub(crate) syncs: Arc<SharedSyncs>,
+    pub(crate) lfs: Arc<LfsCopies>,
     /// The bases that new replicas link.
     pub(crate) bases: Arc<BaseCache>,
     pub(crate) waiting_forks: WaitingForks,
@@ -118,6 +120,7 @@ impl ReplicaStore {
         let fileserver = credentials.component.name.clone();
         Ok(Self {
             bases: Arc::new(BaseCache::new(layout.clone())),
+            lfs: Arc::new(LfsCopies::new(layout.clone(), Arc::clone(&inventory))),
             waiting_forks: WaitingForks::new(),
             layout,
             client_git: git.clone(),

@@ -49,7 +49,7 @@ impl<C: Call> Authorized<C> {
         self.repository.ok_or_else(no_such_repository)
     }
 
-    /// Returns the ingest, pin or file that the path names.
+    /// Returns the ingest, pin, file or LFS object that the path names.
     pub(super) fn item(&self) -> Result<String, RpcError> {
         self.item.clone().ok_or_else(no_such_path)
     }

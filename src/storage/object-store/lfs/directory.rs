@@ -8,6 +8,7 @@ use super::{LfsObject, LfsOid};
 use crate::{Connection, Digest, Store, StoreError, verify};
 use bytes::Bytes;
 use futures::TryStreamExt as _;
+use futures::future::BoxFuture;
 use std::collections::{BTreeMap, BTreeSet};
 use trued_model::{ByteSize, Timestamp};
 use trued_runtime::body::ByteStream;
@@ -39,6 +40,18 @@ pub enum LfsCondition {
     Missing,
     /// The content does not match the ID.
     Corrupt,
+}
+
+/// Where one repository's objects can be read.
+pub trait LfsSource: std::fmt::Debug + Send + Sync {
+    /// Like [`LfsDirectory::download`].
+    fn open(&self, oid: LfsOid) -> BoxFuture<'_, Result<(LfsObject, ByteStream), StoreError>>;
+}
+
+impl LfsSource for LfsDirectory {
+    fn open(&self, oid: LfsOid) -> BoxFuture<'_, Result<(LfsObject, ByteStream), StoreError>> {
+        Box::pin(self.download(oid))
+    }
 }
 
 impl LfsDirectory {

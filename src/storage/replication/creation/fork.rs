@@ -75,6 +75,7 @@ pub struct ForkOptions<'a> {
     pub replication_factor: Option<u32>,
     /// Added to the source's labels, which a fork inherits so that the same rules select it.
     pub labels: Labels,
+    /// The store that `lfs.url` names.
     pub lfs: Option<&'a LfsStore>,
     /// Set for a Git client, and verified just before the fork becomes visible. The
     /// branch rules and the pre-receive hook must then allow the user to create every ref of the
@@ -361,9 +362,13 @@ impl PendingFork<'_> {
             checksum: self.checksum,
             replicas: &replicas,
             lfs_oids: &copied.oids,
+            is_lfs_replicated: copied.is_replicated,
         };
         match forking::finish(&db.with_audit(&event), &written).await? {
-            ForkOutcome::Created(created) => Ok(*created),
+            ForkOutcome::Created(created) => {
+                copied.record_missed(db, self.id).await;
+                Ok(*created)
+            }
             ForkOutcome::NameTaken => Err(ForkError::Exists),
             ForkOutcome::SourceRemoved => Err(ForkError::SourceNotFound),
             ForkOutcome::SourceChanged => {

@@ -7,7 +7,7 @@ use trued_db::storage::lfs;
 use trued_db::topology::labels::{self, LabelOwner};
 use trued_model::humanize::{escape_control_chars, format_list};
 use trued_model::id::RepositoryId;
-use trued_model::lfs::LfsState;
+use trued_model::lfs::{LfsState, StoreChoice};
 use trued_model::refusal::Refusal;
 use trued_model::wire::push::LfsPointer;
 use trued_runtime::telemetry::with_causes;
@@ -51,6 +51,9 @@ async fn missing_paths(
         let sizes: BTreeMap<_, _> =
             records.iter().map(|record| (&record.oid, record.size)).collect();
         pointers.retain(|pointer| sizes.get(&pointer.oid) != Some(&pointer.size));
+    }
+    if !pointers.is_empty() && lfs::choice::read(db).await? == StoreChoice::Off {
+        pointers.clear();
     }
     if !pointers.is_empty() {
         let found = labels::of(db, LabelOwner::Repository, vec![id.0]).await?;

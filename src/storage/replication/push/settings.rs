@@ -74,7 +74,7 @@ settings_section! {
         /// Refs that clients can neither see nor update. A router passes in `router.hide_refs`.
         hidden_refs: HiddenRefs = HiddenRefs::default(),
 
-        /// Whether a new LFS pointer needs its object. Set if the process has an LFS store.
+        /// Whether a new LFS pointer needs its object. It never does while the fleet has LFS off.
         checks_lfs_pointers: bool = false,
 
         /// Timeout for listing a replica's refs.

@@ -15,6 +15,7 @@ use serde::Deserialize;
 use tower::ServiceExt as _;
 use trued_model::ByteSize;
 use trued_object_store::lfs::LfsObject;
+use trued_replication::lfs;
 use trued_runtime::body::{BodyDeadline, ByteStream, into_stream};
 use trued_runtime::memory::{Account, Reservation};
 
@@ -24,7 +25,7 @@ use super::{
     responses,
 };
 use crate::authorize::{Access, ClientCredentials};
-use crate::lfs::{DISABLED_MESSAGE, TOKEN_HEADER, TOKEN_PREFIX};
+use crate::lfs::{TOKEN_HEADER, TOKEN_PREFIX};
 use crate::service::{GitCall, GitError, GitRequest, LfsCall, LfsRequest, log_denial};
 
 const LOCKS_MESSAGE: &str = "Git LFS file locking is not supported by this server";
@@ -113,12 +114,17 @@ async fn serve(
     let headers = &parts.headers;
     // Covers a batch, and then its parsed form, which is smaller.
     let mut memory = connection.empty();
+    let is_off = match &frontend.lfs {
+        Some(lfs) => matches!(lfs.store(&frontend.database).await, Err(lfs::LfsError::Off)),
+        None => true,
+    };
     // git-lfs stops verifying locks after a 501. The response is the same for every name.
-    if !frontend.serves_lfs || matches!(endpoint, LfsEndpoint::Locks) {
+    if is_off || matches!(endpoint, LfsEndpoint::Locks) {
         // Closing the connection with unread data could reset it before the client has read the
         // response.
         let _ = read_body(body, &mut memory).await;
-        let message = if frontend.serves_lfs { LOCKS_MESSAGE } else { DISABLED_MESSAGE };
+        let message =
+            if is_off { lfs::LfsError::Off.to_string() } else { LOCKS_MESSAGE.to_owned() };
         return Err(LfsError::new(StatusCode::NOT_IMPLEMENTED, message));
     }
 

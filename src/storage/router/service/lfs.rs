@@ -1,6 +1,8 @@
 //! Serves Git LFS: the batch API, basic transfers and `git-lfs-authenticate`.
 
+mod external;
 mod objects;
+mod replicated;
 
 use axum::http::StatusCode;
 use futures::{StreamExt as _, TryStreamExt as _};
@@ -19,23 +21,23 @@ use trued_model::request_counts::{RequestKind, RequestOutcome};
 use trued_model::write_gate::LfsWrite;
 use trued_object_store::StoreError;
 use trued_object_store::lfs::LfsObject;
+use trued_replication::lfs::{LfsError, LfsReplicas, LiveStore};
 use trued_replication::push::AccessCheck as _;
 use trued_replication::request_tally::Circumstances;
 use trued_runtime::body::ByteStream;
 use trued_runtime::memory::hold;
-use trued_runtime::telemetry::LogLimit;
+use trued_runtime::telemetry::{LogLimit, with_causes};
 
 use super::context::RequestContext;
 use super::recheck::Proof;
 use super::{Backend, GitError, GitResponse};
 use crate::authorize::{Access, CredentialReference};
-use crate::lfs::{DISABLED_MESSAGE, Holder, LfsContext, LfsToken, TOKEN_HEADER, TOKEN_TTL};
+use crate::lfs::{Holder, LfsContext, LfsToken, TOKEN_HEADER, TOKEN_TTL};
 use crate::target::NAME_ESCAPES;
 
 /// How long an upload waits for memory, because git-lfs starts eight at once. It gives up after
 /// 30 s without progress.
 const UPLOAD_MEMORY_TIMEOUT: Duration = Duration::from_secs(20);
-const PURGED_MESSAGE: &str = "an administrator has permanently deleted the object";
 
 /// An LFS operation and its parameters.
 pub struct LfsRequest {
@@ -77,7 +79,8 @@ impl Backend {
         request: LfsRequest,
     ) -> Result<GitResponse, GitError> {
         let LfsRequest { base_url, call, .. } = request;
-        let lfs = self.lfs.as_deref().ok_or(GitError::Forbidden(DISABLED_MESSAGE.to_owned()))?;
+        let lfs = self.lfs.as_deref().ok_or(LfsError::Off)?;
+        let store = lfs.store(&self.creator.database).await?;
         if base_url.is_empty() {
             let message = "this server has no URL for Git LFS; its operator must set router.url";
             return Err(GitError::Forbidden(message.to_owned()));
@@ -102,7 +105,7 @@ impl Backend {
 
         let memory = &self.settings.memory;
         let client = &context.client;
-        let stored = RepositoryObjects::new(&self.creator.database, &lfs.store, route.id);
+        let stored = self.lfs_objects(store.clone(), &route);
         let response = match call {
             LfsCall::Authenticate(_) => {
                 let header = json!({ "Authorization": format!("Bearer {token}") });
@@ -129,13 +132,13 @@ impl Backend {
             }
             LfsCall::Download(object, offset) => {
                 self.recent_reads.add(route.id);
-                let body = self.download_lfs(lfs, client, &route, object, offset).await?;
+                let body = self.download_lfs(store, client, &route, object, offset).await?;
                 return Ok(GitResponse::streaming(body));
             }
             LfsCall::Upload(object, body) => {
                 log_transfer(client, &route, "upload", object);
                 let write = stored.check_upload(object, size_violation(lfs, &object)).await?;
-                let needed = lfs.store.url().upload_memory(object.size);
+                let needed = store.upload_memory(object.size);
                 let _buffers = memory.reserve_within(client, needed, UPLOAD_MEMORY_TIMEOUT).await?;
                 stored.upload(write, object, body).await?;
                 json!({})
@@ -150,23 +153,35 @@ impl Backend {
     /// Streams one of the repository's own objects from `offset`.
     pub(super) async fn download_lfs(
         &self,
-        lfs: &LfsContext,
+        store: LiveStore,
         client: &Client,
         route: &Route,
         object: LfsObject,
         offset: u64,
     ) -> Result<ByteStream, GitError> {
         log_transfer(client, route, "download", object);
-        let needed = lfs.store.url().download_memory(object.size);
-        let buffers = self.settings.memory.reserve(client, needed)?;
-        let stored = RepositoryObjects::new(&self.creator.database, &lfs.store, route.id);
+        let buffers = self.settings.memory.reserve(client, store.download_memory(object.size))?;
+        let stored = self.lfs_objects(store, route);
         let tally = self.metrics.tally.clone();
         let id = route.id;
-        let body = stored.download(object, offset).await?.inspect_err(move |error| {
+        let body = stored.download(client, object, offset).await?.inspect_err(move |error| {
             let outcome = RequestOutcome::Broken;
             tally.count(RequestKind::Read, outcome, Circumstances::new(id, &error.to_string()));
         });
         Ok(hold(body.boxed(), buffers))
+    }
+
+    fn lfs_objects(&self, store: LiveStore, route: &Route) -> RepositoryObjects {
+        let replicas =
+            LfsReplicas::of_route(&self.creator.agents, route, &self.reads.settings.rack);
+        let agents = self.creator.agents.clone();
+        RepositoryObjects {
+            db: self.creator.database.clone(),
+            agents,
+            store,
+            replicas,
+            id: route.id,
+        }
     }
 
     /// Returns the repository, if it accepts the operation. An upload may create it, because
@@ -259,7 +274,7 @@ fn batch_entry(
     };
 
     let operation = match (access, availability) {
-        (_, Availability::Purged) => return error(StatusCode::GONE, PURGED_MESSAGE),
+        (_, Availability::Purged) => return error(StatusCode::GONE, &LfsError::Purged.to_string()),
         (_, Availability::Stored(stored)) if stored != object.size => {
             let stored = stored.as_u64();
             return error(
@@ -308,6 +323,23 @@ fn database_error(id: RepositoryId, error: &DatabaseError) -> GitError {
         );
     }
     GitError::Unavailable("the database is down: LFS uploads are unavailable".to_owned())
+}
+
+impl From<LfsError> for GitError {
+    fn from(error: LfsError) -> Self {
+        match error {
+            LfsError::Off | LfsError::Purged => Self::Forbidden(error.to_string()),
+            // The messages of these two are not meant for clients.
+            LfsError::WrongStore(_) | LfsError::Database(_) => {
+                tracing::warn!(error = with_causes(&error), "LFS request refused");
+                Self::Unavailable(
+                    "Git LFS is unavailable; the router's log has the cause".to_owned(),
+                )
+            }
+            LfsError::Refused(refusal) => refusal.into(),
+            LfsError::Store(error) => error.into(),
+        }
+    }
 }
 
 impl From<StoreError> for GitError {

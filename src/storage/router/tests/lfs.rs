@@ -2,14 +2,15 @@
 
 use super::*;
 use crate::authorize::CredentialReference;
-use crate::lfs::{Holder, LfsToken, TOKEN_HEADER};
+use crate::lfs::{CachedChoice, Holder, LfsToken, TOKEN_HEADER};
 use reqwest::{Method, RequestBuilder};
 use serde_json::{Value, json};
 use std::sync::atomic::Ordering;
 use trued_db::access::tokens;
+use trued_db::storage::lfs::choice;
 use trued_db::storage::mirrors;
 use trued_db::testing::permit;
-use trued_model::lfs::LfsState;
+use trued_model::lfs::{LfsState, StoreChoice};
 use trued_model::mirror::{MirrorSettings, RefPatterns};
 use trued_model::token::TokenKind;
 use trued_model::write_gate::{MirrorWrite, Purge, Rename};
@@ -82,10 +83,13 @@ impl LfsFixture {
         let store = LfsStore::new(Store::open(&url, &TrustedRoots::default()).unwrap(), "fleet");
         let clock = DatabaseClock::default();
         let limits = crate::LfsSettings { url: None, max_object_size: ByteSize::new(100) };
-        let lfs = LfsContext { store: store.clone(), settings: limits, key: KEY, clock };
+        let choice = CachedChoice::new(StoreChoice::External(url.to_string()));
+        let external = Some(store.clone());
+        let lfs = LfsContext { external, choice, settings: limits, key: KEY, clock };
         let agents = [AgentBehaviour::Serve];
         let router = Fixture::start_with_lfs(&agents, authorizer, settings, Some(lfs)).await;
         let db = router.scratch.database();
+        choice::choose_external(db, &url.to_string()).await.unwrap();
         let server = fileservers::all(db).await.unwrap()[0].id;
         let plan = repositories::plan_import(
             db,

@@ -52,6 +52,7 @@ async fn stub_checksum(
         refs: id,
         journal_version: 0,
         record_version: 0,
+        has_lfs_objects: false,
     })
     .into_response()
 }

@@ -66,6 +66,16 @@ const MIGRATIONS: &[MigrationSource] = &[
         description: "restores",
         files: &[SqlFile::Shared(include_str!("../../../../../migrations/0311_restores.sql"))],
     },
+    MigrationSource {
+        version: 320,
+        description: "lfs copies",
+        files: &[SqlFile::Shared(include_str!("../../../../../migrations/0320_lfs_copies.sql"))],
+    },
+    MigrationSource {
+        version: 321,
+        description: "lfs unmoved",
+        files: &[SqlFile::Shared(include_str!("../../../../../migrations/0321_lfs_unmoved.sql"))],
+    },
 ];
 
 /// Text in shared files, and its replacement on SQLite. Like the files, these rules determine the

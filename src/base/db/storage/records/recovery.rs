@@ -141,8 +141,9 @@ async fn insert_lists(tx: &mut Tx, records: &[&RepositoryRecord]) -> Result<()> 
             ON CONFLICT (repository_id, name) DO UPDATE
            SET generation = excluded.generation";
     let insert_purged = r"/* records::insert_purged_lfs */
-        INSERT INTO lfs_objects (repository_id, oid, bytes, state, checked_at)
-        SELECT t.id, t.oid, 0, 'purging', (SELECT now FROM clock)
+        INSERT INTO lfs_objects (repository_id, oid, bytes, state, checked_at, replicated)
+        SELECT t.id, t.oid, 0, 'purging', (SELECT now FROM clock),
+               EXISTS (SELECT 1 FROM fleet_settings WHERE lfs_store = 'fileservers')
           FROM {ROWS $1 AS t (id BIGINT, oid TEXT)}
          WHERE true
             ON CONFLICT (repository_id, oid) DO UPDATE

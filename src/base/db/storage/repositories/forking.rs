@@ -219,6 +219,8 @@ pub struct WrittenFork<'a> {
     pub replicas: &'a [ForkReplica],
     /// The LFS objects that were copied.
     pub lfs_oids: &'a [String],
+    /// Whether they were copied to the replicas, and not within an external store.
+    pub is_lfs_replicated: bool,
 }
 
 /// The result of [`finish`]. Only `Created` changes anything.
@@ -290,7 +292,9 @@ async fn try_finish(db: &dyn Transactional, fork: &WrittenFork<'_>) -> Result<Fo
     .execute()
     .await?;
     record_bases(&mut tx, &plan, fork).await?;
-    if !lfs::copy_records(&mut tx, fork.source, fork.id, fork.lfs_oids).await? {
+    if !lfs::copy_records(&mut tx, fork.source, fork.id, fork.lfs_oids, fork.is_lfs_replicated)
+        .await?
+    {
         return Ok(ForkOutcome::SourceChanged);
     }
     tx.commit().await?;

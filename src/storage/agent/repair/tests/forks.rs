@@ -389,7 +389,7 @@ async fn only_the_first_purge_visits_the_entries_of_other_repositories() {
     let family = Family::new(ObjectFormat::Sha1).await;
     let store = &family.server.store;
     let target = PurgeTarget::Active { reason: "removed".to_owned() };
-    let request = PurgeRequest { target, version: None };
+    let request = PurgeRequest { target, version: None, keeps_lfs_objects: false };
     for remaining in [0, 1] {
         family.fork(family.request(1, &family.main, true)).await;
         family.fork(family.request(2 + remaining, &family.side, false)).await;

@@ -26,7 +26,11 @@ fn quarantine_request(reason: &str) -> QuarantineRequest {
 }
 
 fn purge_request(path: &str) -> PurgeRequest {
-    PurgeRequest { target: PurgeTarget::Quarantined { path: path.to_owned() }, version: None }
+    PurgeRequest {
+        target: PurgeTarget::Quarantined { path: path.to_owned() },
+        version: None,
+        keeps_lfs_objects: false,
+    }
 }
 
 #[tokio::test]
@@ -105,6 +109,7 @@ async fn purges_live_replica_and_identity() {
     let request = PurgeRequest {
         target: PurgeTarget::Active { reason: "removed".to_owned() },
         version: Some(5),
+        keeps_lfs_objects: false,
     };
     assert!(repair::purge(&target.store, ID, &request).await.unwrap().existed);
     assert!(!target.path().exists() && !target.store.layout.identity(ID).exists());
@@ -122,6 +127,7 @@ async fn rejects_quarantine_and_purge_of_replica_ahead_of_database() {
     let request = PurgeRequest {
         target: PurgeTarget::Active { reason: "untracked".to_owned() },
         version: Some(6),
+        keeps_lfs_objects: false,
     };
     assert_eq!(
         repair::purge(&target.store, ID, &request).await.unwrap_err().code,

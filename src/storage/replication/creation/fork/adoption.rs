@@ -23,6 +23,7 @@ use trued_runtime::memory::MemoryBudget;
 use super::ForkError;
 use super::lfs::LfsCopy;
 use crate::creation::{CreateError, Creation, RepositoryCreator};
+use crate::lfs::LiveStore;
 
 /// An interrupted fork that an admin wants to keep.
 #[derive(Debug)]
@@ -55,7 +56,9 @@ impl RepositoryCreator {
         let creation = Creation::new(describe(&plan, source), &*self.placement, &fleet).await;
         let creation = creation.map_err(CreateError::from)?;
 
-        let existing = &match store {
+        // The verifications below find what the replicas already have.
+        let live = LiveStore::load(db, store).await;
+        let existing = &match live.as_ref().ok().and_then(LiveStore::external) {
             Some(store) => store.directory(id).list().await?,
             None => LfsListing::default(),
         };
@@ -76,11 +79,13 @@ impl RepositoryCreator {
             checksum,
             replicas: &replicas,
             lfs_oids: &copied.oids,
+            is_lfs_replicated: copied.is_replicated,
         };
         let outcome = forking::finish(&db.with_audit(&event), &written).await?;
         if matches!(outcome, ForkOutcome::Created(_)) {
             // Rules that have changed since the placement move the replicas that they forbid.
             creation.record_restriction(db, id).await;
+            copied.record_missed(db, id).await;
             if !others.is_empty() {
                 lfs::record_unchecked(db, id, &others).await?;
             }
@@ -130,7 +135,7 @@ fn other_objects(existing: &LfsListing, copied: &[String]) -> Vec<LfsRecord> {
     let copied: BTreeSet<_> = copied.iter().collect();
     let stored = existing.sizes.iter().filter(|(oid, _)| !existing.purged.contains(oid));
     stored
-        .map(|(oid, size)| LfsRecord::unchecked(oid.to_string(), *size))
+        .map(|(oid, size)| LfsRecord::unchecked(oid.to_string(), *size, false))
         .filter(|record| !copied.contains(&record.oid))
         .collect()
 }

@@ -1,13 +1,18 @@
 //! Gives a fork the LFS objects of its source that its history refers to, and no others.
 
+mod replicated;
+
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use trued_db::storage::lfs;
+use trued_db::Database;
+use trued_db::storage::lfs::{self, copies};
 use trued_db::storage::repositories::forking::ForkReplica;
+use trued_model::ByteSize;
 use trued_model::client::Client;
 use trued_model::fleet::Fileserver;
-use trued_model::id::RepositoryId;
+use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::lfs::LfsState;
 use trued_model::refusal::Refusal;
 use trued_model::wire::calls;
@@ -18,6 +23,7 @@ use trued_runtime::telemetry::with_causes;
 
 use super::ForkError;
 use crate::creation::RepositoryCreator;
+use crate::lfs::{LfsError, LiveStore};
 
 /// The most LFS objects that a source may have. One transaction records those of the fork.
 const MAX_OBJECTS: usize = 250_000;
@@ -29,11 +35,43 @@ const CONCURRENT_COPIES: usize = 4;
 /// How long a streamed copy waits for its buffers.
 const MEMORY_WAIT: Duration = Duration::from_mins(1);
 
-/// The objects that the store now has for the fork.
+/// The objects that the fork now has.
 #[derive(Default)]
 pub(super) struct CopiedObjects {
     pub(super) oids: Vec<String>,
+    /// Whether they are with the replicas, and not in an external store.
+    pub(super) is_replicated: bool,
+    /// What each replica has missed. A quorum has every object.
+    missed: BTreeMap<FileserverId, Vec<LfsOid>>,
     _memory: Option<Reservation>,
+}
+
+impl CopiedObjects {
+    /// Has the goals complete the replicas of a fork that is now visible. If this fails, the next
+    /// comparison finds the same gaps.
+    pub(super) async fn record_missed(&self, db: &Database, fork: RepositoryId) {
+        for (fileserver, oids) in &self.missed {
+            if let Err(error) = copies::record_missing(db, fork, *fileserver, oids).await {
+                tracing::warn!(error = with_causes(&error), "cannot record missing LFS copies");
+            }
+        }
+    }
+}
+
+impl From<LfsError> for ForkError {
+    fn from(error: LfsError) -> Self {
+        match error {
+            LfsError::Refused(refusal) => refusal.into(),
+            LfsError::Store(error) => error.into(),
+            LfsError::Database(error) => error.into(),
+            LfsError::Off | LfsError::WrongStore(_) | LfsError::Purged => {
+                tracing::warn!(%error, "cannot copy the LFS objects of a fork");
+                let reason =
+                    "the source has LFS objects, but their store is not set up: tell an operator";
+                Refusal::unavailable(reason).into()
+            }
+        }
+    }
 }
 
 impl From<StoreError> for ForkError {
@@ -47,10 +85,11 @@ pub(super) struct LfsCopy<'a> {
     pub(super) creator: &'a RepositoryCreator,
     pub(super) memory: &'a MemoryBudget,
     pub(super) client: &'a Client,
+    /// The store that `lfs.url` names.
     pub(super) store: Option<&'a LfsStore>,
     pub(super) source: RepositoryId,
     pub(super) fork: RepositoryId,
-    /// What the store already has for an interrupted fork.
+    /// What an external store already has for an interrupted fork.
     pub(super) existing: &'a LfsListing,
 }
 
@@ -61,20 +100,42 @@ impl LfsCopy<'_> {
         fleet: &[Fileserver],
     ) -> Result<CopiedObjects, ForkError> {
         let mut memory = self.memory.account(self.client).empty();
-        let stored = self.list_lfs_objects(&mut memory).await?;
-        let reached = self.find_pointers(stored, replicas, fleet).await?;
+        let sizes = self.list_lfs_objects(&mut memory).await?;
+        let stored = sizes.keys().map(LfsOid::to_string).collect();
+        let mut reached = self.find_pointers(stored, replicas, fleet).await?;
+        // The replica's answer may name anything.
+        reached.retain(|oid| oid.parse().is_ok_and(|oid: LfsOid| sizes.contains_key(&oid)));
+        let mut copied = CopiedObjects { _memory: Some(memory), ..CopiedObjects::default() };
+        if reached.is_empty() {
+            return Ok(copied);
+        }
 
-        let copies = stream::iter(reached).map(|oid| self.copy_lfs_object(oid));
-        let copies = copies.buffer_unordered(CONCURRENT_COPIES).boxed();
-        let results: Vec<Option<String>> = copies.try_collect().await?;
-        Ok(CopiedObjects { oids: results.into_iter().flatten().collect(), _memory: Some(memory) })
+        match LiveStore::load(&self.creator.database, self.store).await? {
+            LiveStore::External(store) => {
+                let copies = stream::iter(reached).map(|oid| self.copy_lfs_object(&store, oid));
+                let copies = copies.buffer_unordered(CONCURRENT_COPIES).boxed();
+                let results: Vec<Option<String>> = copies.try_collect().await?;
+                copied.oids = results.into_iter().flatten().collect();
+            }
+            store @ LiveStore::Fileservers { .. } => {
+                let oids: Vec<_> = reached.iter().filter_map(|oid| oid.parse().ok()).collect();
+                copied.missed =
+                    self.copy_to_replicas(&store, sizes, &oids, replicas, fleet).await?;
+                copied.oids = reached;
+                copied.is_replicated = true;
+            }
+        }
+        Ok(copied)
     }
 
     /// Lists the source's objects. Those that await a repair are included, so that the fork fails
     /// instead of lacking them for good.
-    async fn list_lfs_objects(&self, memory: &mut Reservation) -> Result<Vec<String>, ForkError> {
+    async fn list_lfs_objects(
+        &self,
+        memory: &mut Reservation,
+    ) -> Result<BTreeMap<LfsOid, ByteSize>, ForkError> {
         let db = &self.creator.database;
-        let mut oids = Vec::new();
+        let mut oids = BTreeMap::new();
         let mut after = String::new();
         loop {
             let page = lfs::page(db, self.source, &after, PAGE_SIZE.into()).await?;
@@ -83,7 +144,7 @@ impl LfsCopy<'_> {
             memory.grow(page.len() * OBJECT_MEMORY)?;
             for record in page {
                 if !record.state.is_purged() && record.state != LfsState::Lost {
-                    oids.push(record.oid);
+                    oids.insert(record.oid.parse().map_err(Refusal::unavailable)?, record.size);
                 }
             }
             if oids.len() > MAX_OBJECTS {
@@ -126,12 +187,12 @@ impl LfsCopy<'_> {
     }
 
     /// Returns the ID again, or `None` if the store shows a purge that the database has forgotten.
-    async fn copy_lfs_object(&self, text: String) -> Result<Option<String>, ForkError> {
+    async fn copy_lfs_object(
+        &self,
+        store: &LfsStore,
+        text: String,
+    ) -> Result<Option<String>, ForkError> {
         let source = self.source;
-        let store = self.store.ok_or_else(|| {
-            let reason = "the source has LFS objects, but lfs.url is not set: tell an operator";
-            ForkError::Refused(Refusal::unavailable(reason.to_owned()))
-        })?;
         let oid: LfsOid = text.parse().map_err(Refusal::unavailable)?;
         if self.existing.purged.contains(&oid) || store.is_purged(source, &oid).await? {
             return Ok(None);

@@ -130,7 +130,7 @@ impl ContentSession {
                 is_charged: right.is_charged(),
                 replication_factor: None,
                 labels: Labels::default(),
-                lfs: backend.lfs.as_ref().map(|lfs| &lfs.store),
+                lfs: backend.lfs.as_ref().and_then(|lfs| lfs.external.as_ref()),
                 access_check: Some(access),
             };
             let forking = backend.creator.fork(&backend.push_coordinator, options);

@@ -2,6 +2,7 @@
 
 use trued_git::lfs::parse_pointer;
 use trued_object_store::lfs::LfsObject;
+use trued_replication::lfs::LfsError;
 use trued_runtime::body::ByteStream;
 
 use super::{ContentError, ContentSession};
@@ -19,8 +20,12 @@ impl ContentSession {
         let Some(pointer) = parse_pointer(blob) else { return Ok(None) };
         let Ok(oid) = pointer.oid.parse() else { return Ok(None) };
         let object = LfsObject { oid, size: pointer.size };
+        let store = match lfs.store(&self.backend.creator.database).await {
+            Err(LfsError::Off) => return Ok(None),
+            store => store.map_err(GitError::from)?,
+        };
         let route = self.current_route().await?;
-        let download = self.backend.download_lfs(lfs, &self.context.client, &route, object, 0);
+        let download = self.backend.download_lfs(store, &self.context.client, &route, object, 0);
         match download.await {
             Ok(data) => Ok(Some((object, data))),
             Err(GitError::NotFound) => Err(ContentError::NotFound(
