@@ -2,6 +2,7 @@
 
 use super::database::FleetDatabase;
 use super::git_wrapper::GitWrappers;
+use super::lfs_copies::LfsStore;
 use super::network::Network;
 use super::{residency, storage_limit};
 use serde_json::Value;
@@ -50,6 +51,7 @@ pub struct ChaosFleet {
     pub database: FleetDatabase,
     pub redis: Redis,
     pub git: GitWrappers,
+    pub lfs_store: LfsStore,
     components: Vec<FleetComponent>,
     /// Keyed by node index.
     pub proxies: BTreeMap<usize, DelayProxy>,
@@ -68,11 +70,14 @@ pub enum Schedules {
 
 /// Returns the configuration. Quick schedules, leases and timeouts make an hour's recovery take
 /// about 30 seconds. The test's own load must not count as a slow database.
-fn settings(directory: &Path, redis: &str, schedules: Schedules) -> String {
+fn settings(directory: &Path, redis: &str, schedules: Schedules, lfs_store: LfsStore) -> String {
     let directory = directory.display();
+    let lfs = match lfs_store {
+        LfsStore::Fileservers => String::new(),
+        LfsStore::External => format!("[lfs]\nurl = \"{directory}/lfs\"\n"),
+    };
     let shared = format!(
-        "[backpressure]\nmax_latency = \"1s\"\n\
-         [lfs]\nurl = \"{directory}/lfs\"\n[backup]\nurl = \"{directory}/backups\"\n"
+        "[backpressure]\nmax_latency = \"1s\"\n{lfs}[backup]\nurl = \"{directory}/backups\"\n"
     );
     let Schedules::Quick { cached_routes } = schedules else {
         return format!("[redis]\nurl = \"{redis}\"\n{shared}");
@@ -111,14 +116,20 @@ fn quick_repairs() -> DefinitionFiles {
 impl ChaosFleet {
     /// Starts the databases, then registers and starts every component. Returns `None` if
     /// PostgreSQL or Redis is not installed.
-    pub fn start(directory: &Path, faketime: Option<String>, schedules: Schedules) -> Option<Self> {
+    pub fn start(
+        directory: &Path,
+        faketime: Option<String>,
+        schedules: Schedules,
+        lfs_store: LfsStore,
+    ) -> Option<Self> {
         let mut redis = Redis::prepare()?;
         let network = Network::create(COMPONENTS);
         network.hub().clone_into(&mut redis.address);
         redis.start();
         let database = FleetDatabase::start(directory, &network)?;
         let file = directory.join("trued.toml");
-        std::fs::write(&file, settings(directory, &redis.url(), schedules)).expect("written");
+        let settings = settings(directory, &redis.url(), schedules, lfs_store);
+        std::fs::write(&file, settings).expect("written");
         for store in ["lfs", "backups"] {
             std::fs::create_dir(directory.join(store)).expect("create directory");
         }
@@ -128,6 +139,7 @@ impl ChaosFleet {
             network,
             database,
             redis,
+            lfs_store,
             components: Vec::new(),
             proxies: BTreeMap::new(),
             faulty_nodes: BTreeSet::new(),

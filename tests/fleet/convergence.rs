@@ -3,7 +3,7 @@
 use super::components::{COMPONENTS, ChaosFleet};
 use super::model::Model;
 use super::promises::Promise;
-use super::{corruption, disks, leftovers, network};
+use super::{corruption, disks, leftovers, lfs_copies, network};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::{Duration, Instant};
 use trued_testkit::{secs, wait_until};
@@ -43,10 +43,14 @@ fn wait_until_healthy(fleet: &ChaosFleet, model: &Model, timeout: Duration) {
     let mut passed = 0;
     wait_until("every replica is healthy", timeout, || {
         while let Some(repository) = model.repositories().get(passed) {
-            corruption::healthy_replicas(fleet, repository)?;
+            let replicas = corruption::healthy_replicas(fleet, repository)?;
+            lfs_copies::check(model, repository, &replicas)?;
             passed += 1;
         }
-        Ok(())
+        // A fork that is not listed yet may have linked a rotten copy before its repair.
+        let is_complete =
+            model.creations.try_write().is_ok() && model.repositories().len() == passed;
+        if is_complete { Ok(()) } else { Err("a fork or restore has not finished".to_owned()) }
     });
 }
 

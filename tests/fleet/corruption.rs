@@ -3,6 +3,7 @@
 
 use super::components::ChaosFleet;
 use super::faults::{FaultKind, ScheduledFault, index};
+use super::lfs_copies;
 use super::model::{Model, Repository};
 use super::promises::Promise;
 use std::fs::{File, FileTimes, Permissions};
@@ -68,14 +69,20 @@ pub fn corrupt_replica(fleet: &ChaosFleet, model: &Model, step: ScheduledFault) 
     }
 }
 
-/// Replaces a fileserver's disk with an empty one, provided that every repository is healthy.
+/// Replaces a fileserver's disk with an empty one, provided that every repository is healthy and
+/// every LFS object has an intact copy elsewhere.
 pub fn wipe_root(fleet: &mut ChaosFleet, model: &Model, n: usize) -> bool {
     // A repository that is being created may not have all its replicas yet.
     let Ok(_no_creations) = model.creations.try_write() else { return false };
     let repositories = model.repositories();
+    let root = fleet.disk(n).join("root");
+    let survives = |repository: &Repository| {
+        healthy_replicas(fleet, repository)
+            .is_ok_and(|replicas| lfs_copies::survive_loss_of(&root, model, repository, &replicas))
+    };
     if !repositories.iter().all(|repository| repository.intact.holds())
         || !fleet.api_available()
-        || !repositories.iter().all(|repository| healthy_replicas(fleet, repository).is_ok())
+        || !repositories.iter().all(|repository| survives(repository))
     {
         return false;
     }
@@ -84,7 +91,6 @@ pub fn wipe_root(fleet: &mut ChaosFleet, model: &Model, n: usize) -> bool {
     }
     let node = super::components::FIRST_AGENT + n - 1;
     fleet.kill(node);
-    let root = fleet.disk(n).join("root");
     std::fs::remove_dir_all(&root).expect("removed");
     std::fs::create_dir(&root).expect("create directory");
     fleet.start_component(node);
@@ -150,7 +156,7 @@ pub fn rot_largest_file(root: &Path, repository: &Repository) {
 }
 
 /// Flips a bit as a disk would, keeping the file's size and times.
-fn flip_bit(path: &Path, bit: u64) -> std::io::Result<()> {
+pub fn flip_bit(path: &Path, bit: u64) -> std::io::Result<()> {
     let before = path.metadata()?;
     if before.nlink() > 1 {
         // A new inode spares the other forks that link the file, which may not be healthy.

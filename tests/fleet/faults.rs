@@ -7,6 +7,7 @@
 use super::components::{AGENTS, COMPONENTS, ChaosFleet, DATABASE, FIRST_AGENT, SHARED_SERVICES};
 use super::corruption;
 use super::database::{self, FleetDatabase};
+use super::lfs_copies::{self, Damage};
 use super::model::Model;
 use super::network::{Link, Network, drop_packets, throttle};
 use std::collections::BTreeMap;
@@ -36,6 +37,8 @@ pub enum FaultKind {
     BitFlipped,
     RefsLost,
     StaleLocks,
+    /// Not in [`ALL_KINDS`], because it needs the objects on the fileservers.
+    LfsCopyDamaged,
     ClockSkew,
     RedisFlushed,
     RedisFull,
@@ -213,6 +216,10 @@ impl FaultInjector {
             | FaultKind::RefsLost
             | FaultKind::StaleLocks => {
                 corruption::corrupt_replica(fleet, model, step).then(|| (None, no_undo()))
+            }
+            FaultKind::LfsCopyDamaged => {
+                let damage = Damage::ALL[index(step.target >> 39, Damage::ALL.len())];
+                lfs_copies::damage(fleet, model, damage, step.target).then(|| (None, no_undo()))
             }
             FaultKind::RootRemoved => {
                 let n = index(step.target, AGENTS);

@@ -5,7 +5,7 @@
 
 use super::components::ChaosFleet;
 use super::corruption::list_dir;
-use super::{disks, failover};
+use super::{disks, failover, lfs_copies};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
@@ -14,6 +14,7 @@ pub fn find_unreported(fleet: &ChaosFleet, roots: &[PathBuf]) -> Vec<PathBuf> {
     let mut found = in_stores(fleet, &reported);
     for (index, root) in roots.iter().enumerate() {
         found.extend(on_disk(fleet, index + 1, root, &reported));
+        found.extend(unowned_lfs_files(root));
     }
     found
 }
@@ -74,6 +75,19 @@ fn on_disk(fleet: &ChaosFleet, n: usize, root: &Path, reported: &BTreeSet<String
     found
 }
 
+/// LFS objects are deleted with the last installed or quarantined replica on their disk. An idle
+/// fleet receives none.
+fn unowned_lfs_files(root: &Path) -> Vec<PathBuf> {
+    let staging = root.join("staging");
+    let replicas = disks::copies(root).into_iter().filter(|(_, at)| !at.starts_with(&staging));
+    let owners: BTreeSet<i64> = replicas.map(|(id, _)| id).collect();
+    let unowned = lfs_copies::directories(root).into_iter().filter(|(id, _)| !owners.contains(id));
+    let is_object =
+        |path: &PathBuf| path.file_name().unwrap_or_default().to_string_lossy().starts_with("lfs-");
+    let staged = list_dir(&staging).into_iter().filter(is_object);
+    unowned.map(|(_, path)| path).chain(staged).collect()
+}
+
 /// Both stores have one directory per repository, which is deleted with that repository.
 fn in_stores(fleet: &ChaosFleet, reported: &BTreeSet<String>) -> Vec<PathBuf> {
     let with_lfs = &column(fleet, "SELECT id FROM repositories") | reported;
@@ -91,4 +105,22 @@ fn in_stores(fleet: &ChaosFleet, reported: &BTreeSet<String>) -> Vec<PathBuf> {
 
 fn column(fleet: &ChaosFleet, sql: &str) -> BTreeSet<String> {
     fleet.database.query(sql).lines().map(str::to_owned).collect()
+}
+
+#[test]
+fn lfs_files_need_a_replica() {
+    let directory = tempfile::tempdir().expect("create directory");
+    let root = directory.path();
+    let allowed = [
+        "repositories/00/07/7.git",
+        "lfs/00/07/7",
+        "quarantine/8-1.git",
+        "lfs/00/08/8",
+        "staging/9-copy.git",
+    ];
+    let unowned = ["lfs/00/09/9", "staging/lfs-a1"];
+    for path in allowed.iter().chain(&unowned) {
+        std::fs::create_dir_all(root.join(path)).expect("create directory");
+    }
+    assert_eq!(unowned_lfs_files(root), unowned.map(|path| root.join(path)));
 }

@@ -3,7 +3,8 @@
 //!
 //! Two controllers, two workers, two routers, six agents in three racks, PostgreSQL and Redis run
 //! as processes with separate networks, disks and clocks. Routers serve HTTP and SSH and use the
-//! routing map. With `ENGINE=sqlite`, a shared file replaces PostgreSQL.
+//! routing map. With `ENGINE=sqlite`, a shared file replaces PostgreSQL. LFS objects live on the
+//! fileservers, or with `LFS=external` in a directory.
 //!
 //! Use `script/fleet SEED=… MINUTES=…` for longer runs; it and the full run draw a new seed.
 //! This is a separate binary because it saturates two CPUs and would make other tests time out.
@@ -22,6 +23,7 @@ mod git_wrapper;
 mod health_audit;
 mod ledger;
 mod leftovers;
+mod lfs_copies;
 mod model;
 mod network;
 mod operations;
@@ -38,8 +40,9 @@ use clients::Client;
 use components::{AGENTS, ChaosFleet, Schedules};
 use faults::{FaultInjector, FaultSchedule};
 use health_audit::HealthAudit;
+use lfs_copies::{Damage, LfsStore};
 use model::Model;
-use operations::{Agenda, creation, policy};
+use operations::{Agenda, creation, policy, writes};
 use promises::{Judge, MAX_UNREPORTED, Promise};
 use resources::ResourceMonitor;
 use rounds::SILENT_FAULTS;
@@ -52,6 +55,8 @@ use trued_testkit::{history, is_full_run, secs};
 /// CI always injects the same faults, so that a failure points at the change under test. This seed
 /// starts with lost refs, kills of three kinds of process, a partition and database outages.
 const CI_SEED: u64 = 39_680;
+/// The length of CI's storm.
+const SHORT_RUN: Duration = secs(30);
 /// Most seconds of faults in one round.
 const MAX_STORM_SECONDS: u64 = 120;
 /// A run with all faults has a failover in its first round, and again after this many.
@@ -67,7 +72,10 @@ const DEFAULT_CLIENTS: u64 = 6;
 /// Keys of the policy, and values that shorten intervals to seconds.
 type Tuning = &'static [(&'static str, &'static str)];
 /// Finds the flipped bits that no client reads. Reverted after each recovery.
-const QUICK_SCRUBS: Tuning = &[("goals.replicas-scrubbed.param.age", "30s")];
+const QUICK_SCRUBS: Tuning = &[
+    ("goals.replicas-scrubbed.param.age", "30s"),
+    ("goals.lfs-objects-scrubbed.param.age", "20s"),
+];
 /// Makes repacks and excess replica removal frequent enough to overlap with faults.
 /// Reverted afterwards so that the fleet can become idle.
 const QUICK_MAINTENANCE: Tuning = &[
@@ -96,10 +104,25 @@ fn nothing_acknowledged_is_lost_whatever_fails() {
     if network::rerun_in_namespace("nothing_acknowledged_is_lost_whatever_fails") {
         return;
     }
+    let duration = env_number("TRUED_TEST_FLEET").map_or(SHORT_RUN, secs);
+    check_promises(LfsStore::selected(), duration);
+}
+
+#[test]
+#[ignore = "runs with --full"]
+fn promises_hold_with_an_external_lfs_store() {
+    let _machine = MACHINE.lock();
+    if network::rerun_in_namespace("promises_hold_with_an_external_lfs_store") {
+        return;
+    }
+    check_promises(LfsStore::External, SHORT_RUN);
+}
+
+/// Starts a fleet, and injects faults for `duration`.
+fn check_promises(lfs_store: LfsStore, duration: Duration) {
     let new_seed = trued_runtime::clock::now().as_millis().unsigned_abs() % 1_000_000;
     let default_seed = if is_full_run() { new_seed } else { CI_SEED };
     let seed = env_number("TRUED_TEST_SEED").unwrap_or(default_seed);
-    let duration = secs(env_number("TRUED_TEST_FLEET").unwrap_or(30));
     let all = has_all_faults();
     println!("TRUED_TEST_SEED={seed}");
     let directory = tempfile::tempdir().expect("create directory");
@@ -111,13 +134,16 @@ fn nothing_acknowledged_is_lost_whatever_fails() {
     if all && !cached_routes {
         schedule.kinds.push(faults::FaultKind::DatabaseClockStepped);
     }
+    if all && lfs_store == LfsStore::Fileservers {
+        schedule.kinds.push(faults::FaultKind::LfsCopyDamaged);
+    }
     println!("selected faults: {:?}", schedule.kinds);
     for kind in &schedule.unavailable {
         trued_testkit::skip(&format!("the fault {kind:?} needs namespaces or libfaketime"));
     }
     let faketime = faketime.filter(|_| schedule.kinds.contains(&faults::FaultKind::ClockSkew));
-    let Some(mut fleet) =
-        ChaosFleet::start(directory.path(), faketime, Schedules::Quick { cached_routes })
+    let schedules = Schedules::Quick { cached_routes };
+    let Some(mut fleet) = ChaosFleet::start(directory.path(), faketime, schedules, lfs_store)
     else {
         return trued_testkit::skip("PostgreSQL or Redis is not installed");
     };
@@ -134,6 +160,10 @@ fn nothing_acknowledged_is_lost_whatever_fails() {
         schedule.kinds.iter().filter(|kind| !faults.injected.contains_key(kind)).collect();
     assert!(duration < LONG_RUN || never.is_empty(), "these faults were never injected: {never:?}");
     assert!(faults.count() > 0, "no fault was injected");
+    for event in Damage::ALL.map(Damage::event) {
+        let has_happened = model.counts().contains_key(&event);
+        assert!(has_happened || lfs_store == LfsStore::External, "no {event}");
+    }
     assert!(
         duration < LONG_RUN || model.counts().contains_key(storage_limit::REFUSED_IN_STORM),
         "the storage limit refused nothing under faults"
@@ -153,7 +183,9 @@ fn health_is_true_with_default_schedules() {
         return;
     }
     let directory = tempfile::tempdir().expect("create directory");
-    let Some(fleet) = ChaosFleet::start(directory.path(), None, Schedules::Default) else {
+    let lfs_store = LfsStore::selected();
+    let Some(fleet) = ChaosFleet::start(directory.path(), None, Schedules::Default, lfs_store)
+    else {
         return trued_testkit::skip("PostgreSQL or Redis is not installed");
     };
     let model = new_model(&fleet, MAX_UNREPORTED);
@@ -171,7 +203,8 @@ fn lagging_standby_heals_itself() {
     }
     let directory = tempfile::tempdir().expect("create directory");
     let schedules = Schedules::Quick { cached_routes: true };
-    let Some(mut fleet) = ChaosFleet::start(directory.path(), None, schedules) else {
+    let lfs_store = LfsStore::selected();
+    let Some(mut fleet) = ChaosFleet::start(directory.path(), None, schedules, lfs_store) else {
         return trued_testkit::skip("PostgreSQL or Redis is not installed");
     };
     let model = new_model(&fleet, MAX_UNREPORTED);
@@ -198,7 +231,7 @@ fn keeping_logs(
 
 fn new_model(fleet: &ChaosFleet, max_unreported: Duration) -> Model {
     let roots = (1..=AGENTS).map(|n| fleet.disk(n).join("root")).collect();
-    Model::new(Endpoints::register(fleet), Judge::new(max_unreported), roots)
+    Model::new(Endpoints::register(fleet), Judge::new(max_unreported), roots, fleet.lfs_store)
 }
 
 /// Runs rounds whose storms add up to `duration`. Stops after a round that broke a promise.
@@ -288,11 +321,13 @@ fn start_clients<'a>(fleet: &mut ChaosFleet, model: &'a Model, seed: u64) -> Vec
     clients
 }
 
-/// Creates an imported repository, a fork that shares its objects, and two empty repositories.
+/// Creates an imported repository, a fork that shares its Git and LFS objects, and two empty
+/// repositories.
 fn create_repositories(client: &mut Client) -> Option<()> {
     policy::pause_strict_rule(client)?;
     creation::import(client)?;
     let imported = &client.model.repositories()[0];
+    client.insist(|client| writes::push_with_lfs(client, imported))?;
     creation::fork_as_admin(client, imported)?;
     (0..2).try_for_each(|_| creation::create(client))
 }

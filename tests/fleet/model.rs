@@ -2,6 +2,7 @@
 //! contain, and whether a fault is active. Each client keeps what only it writes.
 
 use super::ledger::{ChainUpdate, ObservedRead, PushOutcome, Register};
+use super::lfs_copies::LfsStore;
 use super::promises::Judge;
 use super::transport::{Access, Endpoints};
 use std::collections::{BTreeMap, BTreeSet};
@@ -45,7 +46,7 @@ impl Period {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LfsObject {
     pub oid: String,
-    pub content: String,
+    pub content: Arc<str>,
 }
 
 /// The first segment of all names of a repository, with Git tokens that cover nothing else.
@@ -130,6 +131,7 @@ pub struct Model {
     pub judge: Judge,
     /// Storage roots of all agents.
     pub roots: Vec<PathBuf>,
+    pub lfs_store: LfsStore,
     pub repositories: Mutex<Vec<Arc<Repository>>>,
     /// The IDs of the repositories that the strict rule selects, including removed ones.
     pub confined: Mutex<BTreeSet<i64>>,
@@ -149,11 +151,17 @@ pub struct Model {
 }
 
 impl Model {
-    pub fn new(endpoints: Endpoints, judge: Judge, roots: Vec<PathBuf>) -> Self {
+    pub fn new(
+        endpoints: Endpoints,
+        judge: Judge,
+        roots: Vec<PathBuf>,
+        lfs_store: LfsStore,
+    ) -> Self {
         Self {
             endpoints,
             judge,
             roots,
+            lfs_store,
             repositories: Mutex::default(),
             confined: Mutex::default(),
             creations: RwLock::default(),

@@ -84,6 +84,8 @@ pub const AUDITS: &[Audit] = &[
     Audit::Private(lifecycle::audit_label),
     Audit::Shared(reads::audit_shared_ref),
     Audit::Shared(lifecycle::audit_name),
+    // A download would report a rotten copy, and so start its repair.
+    Audit::Shared(lfs::audit_copies),
     Audit::Shared(lfs::download_all),
     Audit::Fleet(policy::audit_revisions),
 ];

@@ -1,8 +1,8 @@
 //! A strict rule that is always in force, and a watch on the disk that it forbids.
 
-use super::disks;
 use super::model::{Model, Repository};
 use super::promises::Promise;
+use super::{disks, lfs_copies};
 use std::collections::BTreeMap;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
@@ -38,7 +38,8 @@ pub fn watch(model: &Model, phases: impl FnOnce()) {
             // A copy may be gone before its creator learns the repository's ID.
             let mut seen = BTreeMap::new();
             while finished.recv_timeout(SCAN_INTERVAL) == Err(RecvTimeoutError::Timeout) {
-                for (id, path) in disks::copies(&model.roots[FORBIDDEN_FILESERVER - 1]) {
+                let root = &model.roots[FORBIDDEN_FILESERVER - 1];
+                for (id, path) in [disks::copies(root), lfs_copies::directories(root)].concat() {
                     seen.entry(id).or_insert(path);
                 }
                 for path in model.confined.lock().unwrap().iter().filter_map(|id| seen.get(id)) {

@@ -6,6 +6,7 @@ use super::components::{CONTROLLERS, ChaosFleet};
 use super::convergence::{self, RECOVERY_TIMEOUT};
 use super::corruption;
 use super::faults::{FaultInjector, FaultKind, FaultSchedule};
+use super::lfs_copies::{self, Damage, LfsStore};
 use super::model::Model;
 use super::operations::{AUDITS, Agenda, Audit, creation, lifecycle, reads, writes};
 use super::promises::{MAX_UNREPORTED, Promise};
@@ -124,6 +125,12 @@ pub fn storm(
     for turn in (0..).take_while(|_| started.elapsed() < duration) {
         let step = schedule.next();
         let next = Instant::now() + step.delay;
+        // A scrub then finds the damage during the storm, which keeps the recovery short.
+        if turn == 0 {
+            for (damage, random) in Damage::ALL.into_iter().zip([step.target, step.target >> 3]) {
+                lfs_copies::damage(fleet, model, damage, random);
+            }
+        }
         corruption::check_replicas(fleet, model, turn);
         while Instant::now() < next {
             std::thread::sleep(Duration::from_millis(100));
@@ -159,21 +166,25 @@ pub fn calm(model: &Model, agenda: &Agenda, duration: Duration) {
     println!("calm for {:?}", started.elapsed());
 }
 
-/// Backs up a random repository of an idle fleet, deletes all its replicas, and waits until it has
-/// healed under the same ID. The audit then shows that it has lost nothing.
+/// Backs up a random repository of an idle fleet, deletes all its replicas with their LFS objects,
+/// and waits until it has healed under the same ID. The audit then shows that it has lost nothing.
 pub fn lose_every_replica(fleet: &mut ChaosFleet, client: &mut Client) -> Option<()> {
     let model = client.model;
     let repositories = model.repositories();
     let repository = &repositories[client.rng.index(repositories.len())];
     let (name, _guard) = lifecycle::hold_name(client, repository)?;
     creation::back_up(client, repository, &name)?;
+    if model.lfs_store == LfsStore::Fileservers {
+        lfs_copies::wait_until_backed_up(fleet, model, repository.id);
+    }
 
     println!("deleting every replica of {repository}");
     model.calm.end();
     repository.intact.end();
     let replicas = model.roots.iter().map(|root| root.join(replica_path(repository.id)));
-    for replica in replicas.filter(|replica| replica.exists()) {
-        std::fs::remove_dir_all(replica).expect("remove a replica");
+    let objects = model.roots.iter().map(|root| lfs_copies::directory(root, repository.id));
+    for directory in replicas.chain(objects).filter(|directory| directory.exists()) {
+        std::fs::remove_dir_all(directory).expect("remove a replica");
     }
     convergence::check_recovery(fleet, model, RECOVERY_TIMEOUT);
     if model.calm.holds() {

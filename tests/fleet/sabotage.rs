@@ -4,10 +4,11 @@ use super::clients::Client;
 use super::components::{CONTROLLERS, ChaosFleet, FIRST_AGENT, Schedules, WORKERS};
 use super::convergence::{RECOVERY_TIMEOUT, check_leftovers, check_recovery};
 use super::health_audit::{Check, HealthAudit};
+use super::lfs_copies::{self, LfsStore};
 use super::operations::{creation, lfs, reads, writes};
 use super::promises::Promise;
 use super::storage_limit::{self, Growth, await_growth};
-use super::{network, new_model, quiet_faults, residency, rounds};
+use super::{corruption, network, new_model, quiet_faults, residency, rounds};
 use trued_testkit::{secs, wait_until};
 
 const QUICK: Schedules = Schedules::Quick { cached_routes: false };
@@ -20,7 +21,8 @@ fn each_check_notices_its_broken_promise() {
         return;
     }
     let directory = tempfile::tempdir().expect("create directory");
-    let Some(mut fleet) = ChaosFleet::start(directory.path(), None, QUICK) else {
+    let Some(mut fleet) = ChaosFleet::start(directory.path(), None, QUICK, LfsStore::Fileservers)
+    else {
         return trued_testkit::skip("PostgreSQL or Redis is not installed");
     };
     let model = new_model(&fleet, secs(1));
@@ -38,14 +40,26 @@ fn each_check_notices_its_broken_promise() {
     let repository = &model.repositories()[0];
     let id = repository.id.to_string();
     check_recovery(&mut fleet, &model, RECOVERY_TIMEOUT);
+    let object = client.insist(|client| lfs::upload(client, repository)).expect("upload");
     client.insist(|client| writes::push(client, repository)).expect("push");
     rounds::audit(&model, std::slice::from_mut(&mut client));
     assert_eq!(newly_broken(), []);
 
-    // The fleet forgets the LFS objects of a fork.
-    std::fs::create_dir_all(directory.path().join("lfs/lfs/fleet/1/object")).expect("created");
-    check_leftovers(&fleet, &model, secs(0));
-    assert_eq!(newly_broken(), [Promise::HealthIsTrue]);
+    // The fleet forgets the LFS objects of a fork, in either kind of store.
+    let external = directory.path().join("lfs/lfs/fleet/1");
+    for forgotten in [external, lfs_copies::directory(&model.roots[0], 1)] {
+        std::fs::create_dir_all(forgotten.join("object")).expect("created");
+        check_leftovers(&fleet, &model, secs(0));
+        assert_eq!(newly_broken(), [Promise::HealthIsTrue]);
+    }
+
+    // The fleet leaves a copy of an LFS object rotten. The second flip undoes the first.
+    let holders = lfs_copies::of_live_replicas(&model, repository.id, &fleet.replicas(&id));
+    for broken in [&[Promise::NothingLost][..], &[]] {
+        corruption::flip_bit(&holders[0].join(&object.oid), 0).expect("flip a bit");
+        lfs::audit_copies(&mut client, repository);
+        assert_eq!(newly_broken(), broken);
+    }
 
     // The fleet lets an owner grow that the model takes for limited.
     await_growth(&mut client, repository, Growth::Refused, secs(0));
@@ -115,7 +129,8 @@ fn each_check_of_the_health_audit_notices_its_fault() {
         return;
     }
     let directory = tempfile::tempdir().expect("create directory");
-    let Some(mut fleet) = ChaosFleet::start(directory.path(), None, QUICK) else {
+    let Some(mut fleet) = ChaosFleet::start(directory.path(), None, QUICK, LfsStore::Fileservers)
+    else {
         return trued_testkit::skip("PostgreSQL or Redis is not installed");
     };
     let model = new_model(&fleet, secs(1));
@@ -140,7 +155,7 @@ fn each_check_of_the_health_audit_notices_its_fault() {
     quiet_faults::delete_packs(&model.endpoints.backup_store);
     assert_eq!(failed(&mut audit, &fleet), [Check::BackupsRestore]);
 
-    assert!(super::corruption::rot_any_file(&fleet.replicas("audit/idle0")[0].path, 1_000));
+    assert!(corruption::rot_any_file(&fleet.replicas("audit/idle0")[0].path, 1_000));
     assert_eq!(failed(&mut audit, &fleet), [Check::DisksMatch, Check::BackupsRestore]);
 
     fleet.kill(FIRST_AGENT - 1);

@@ -6,8 +6,9 @@ use super::network::Network;
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Output};
 use trued_testkit::git::{isolate, output_text};
+use trued_testkit::process::output_with_input;
 use trued_testkit::ssh::{SshClient, require_openssh};
 
 /// Seconds after which a client gives up. Longer than any fault.
@@ -50,8 +51,11 @@ pub struct Response {
 
 impl Response {
     fn of(command: &mut Command) -> Self {
-        let output = command.output().expect("run a client");
-        let text = format!("{}{}", output_text(&output), output.status);
+        Self::from_output(&command.output().expect("run a client"))
+    }
+
+    fn from_output(output: &Output) -> Self {
+        let text = format!("{}{}", output_text(output), output.status);
         let invitations = ["try again", "returned error: 503", "returned error: 429"];
         let verdict = if output.status.success() {
             Verdict::Served
@@ -116,8 +120,13 @@ pub fn http(method: &str, url: &str, headers: &[String], body: Option<&str>) -> 
     let mut command = Command::new("curl");
     command.args(["-q", "-sSL", "--fail-with-body", "--noproxy", "*", "-m", TIMEOUT]);
     command.args(headers.iter().flat_map(|header| ["-H", header]));
-    command.args(body.iter().flat_map(|body| ["--data-raw", body]));
-    Response::of(command.args(["-X", method, url]))
+    command.args(["-X", method, url]);
+    let Some(body) = body else { return Response::of(&mut command) };
+    // An LFS object can be too long for an argument.
+    Response::from_output(&output_with_input(
+        command.args(["--data-binary", "@-"]),
+        body.as_bytes(),
+    ))
 }
 
 /// The addresses of a fleet, and the credentials that are not limited to one repository.

@@ -211,7 +211,7 @@ pub fn delete(client: &mut Client, repository: &Repository, index: usize) -> Opt
 
 pub fn push_with_lfs(client: &mut Client, repository: &Repository) -> Option<()> {
     let mut update = Update::of_private_ref(client, repository)?;
-    let object = lfs::upload(client, repository)?;
+    let object = lfs::upload_any_size(client, repository)?;
     let id = commit(client, update.old.as_deref(), &lfs::pointer(&object)).id;
     client.model.lfs_pointers.lock().unwrap().entry(id.clone()).or_default().push(object);
     update.new = Some(id);
