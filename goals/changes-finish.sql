@@ -13,5 +13,7 @@ SELECT r.repository_id, r.fileserver_id, 250 AS priority, r.state, r.state_since
   FROM replica_details r
   JOIN repositories p ON p.id = r.repository_id
  WHERE r.state <> 'live' AND r.state <> 'leaving' AND p.removed_at IS NULL AND r.online
-   AND r.state_since < :now - :after - p.bytes / 1073741824 * :per_gib
+   AND r.state_since < :now - :after
+         - (p.bytes + COALESCE((SELECT l.bytes FROM lfs_sizes l WHERE l.repository_id = p.id), 0))
+           / 1073741824 * :per_gib
    AND (r.attempt_goal IS NULL OR r.attempt_goal = :goal);

@@ -98,6 +98,8 @@ pub struct Spread {
     pub id: RepositoryId,
     pub bytes: ByteSize,
     pub lfs_bytes: ByteSize,
+    /// Whether each replica stores the LFS objects.
+    pub has_lfs_copies: bool,
     pub replication_factor: i64,
     /// Countable replicas, and their distinct racks and zones.
     pub replicas: i64,
@@ -105,10 +107,25 @@ pub struct Spread {
     pub zones: i64,
 }
 
+impl Spread {
+    /// Returns the space that one replica takes.
+    pub fn replica_bytes(&self) -> ByteSize {
+        if self.has_lfs_copies { self.bytes + self.lfs_bytes } else { self.bytes }
+    }
+
+    /// Returns the size of all copies of the LFS objects, without backups.
+    pub fn all_lfs_bytes(&self) -> ByteSize {
+        let copies = if self.has_lfs_copies { self.replicas } else { 1 };
+        ByteSize::from_i64(self.lfs_bytes.as_i64().saturating_mul(copies))
+    }
+}
+
 /// Returns the spread of these repositories, in a copy or in the live database. Omits removed ones.
 pub async fn spreads(db: &Database, ids: &[RepositoryId]) -> Result<Vec<Spread>> {
     let sql = r"/* simulation::spreads */
         SELECT p.id, p.bytes, p.lfs_bytes, p.replication_factor,
+               (SELECT l.bytes FROM lfs_sizes l
+                 WHERE l.repository_id = p.id) IS NOT NULL AS has_lfs_copies,
                (SELECT count(*) FROM countable_replicas c WHERE c.repository_id = p.id) AS replicas,
                (SELECT count(DISTINCT c.rack_id)
                   FROM countable_replicas c

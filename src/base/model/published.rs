@@ -62,6 +62,7 @@ pub const PUBLISHED: &[Relation] = &[
     stable("leftover_copies", NAMED_REPLICA, "Copies on the disks that are not replicas"),
     stable("lfs_details", REPOSITORY, "LFS objects with their state"),
     stable("lfs_gaps", REPLICA, "Copies of LFS objects that replicas lack"),
+    stable("lfs_sizes", REPOSITORY, "Space that LFS objects take in each replica"),
     stable("lfs_unmoved", REPOSITORY, "LFS objects that await their move to the fileservers"),
     stable("mirror_status", NAMED_REPOSITORY, "Mirrors with their upstream and last pull"),
     stable("open_findings", NAMED_REPLICA, "Open findings of all goals"),

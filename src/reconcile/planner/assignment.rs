@@ -210,7 +210,12 @@ impl<'a> Assigner<'a> {
         source_id: Option<FileserverId>,
         destination_id: FileserverId,
     ) -> Assignment {
-        let size = self.repository.repository.bytes;
+        let repository = &self.repository.repository;
+        let size = match self.repair.step {
+            // These leave the LFS objects alone.
+            Step::Resync | Step::Verify | Step::Scrub | Step::Repack => repository.bytes,
+            _ => self.fleet.replica_bytes(repository),
+        };
         // A resync may have to replace the destination's base as well.
         let source = source_id.filter(|_| self.repair.step != Step::Resync);
         let base = source.and_then(|id| self.repository.replica_on(id)?.base);
@@ -222,7 +227,7 @@ impl<'a> Assigner<'a> {
         }
         Assignment {
             step: self.repair.step,
-            repository_id: Some(self.repository.repository.id),
+            repository_id: Some(repository.id),
             source_id,
             destination_id: Some(destination_id),
             bytes,
@@ -318,7 +323,8 @@ impl<'a> Assigner<'a> {
     /// Builds the placement request for one more replica.
     fn request<'r>(&'r self, rules: &'r [RuleResult]) -> PlacementRequest<'r> {
         let hints = &self.finding.hints;
-        let bytes = hints.bytes.unwrap_or_default().max(self.repository.repository.bytes);
+        let size = self.fleet.replica_bytes(&self.repository.repository);
+        let bytes = hints.bytes.unwrap_or_default().max(size);
         let restrictions = Restrictions {
             spread: self.repair.spread,
             rules,

@@ -19,6 +19,8 @@ pub struct FleetView {
     pub fileservers: BTreeMap<FileserverId, Fileserver>,
     /// Repositories involved in findings.
     pub repositories: BTreeMap<RepositoryId, RepositoryView>,
+    /// What each of their replicas stores besides its Git data. Omits those that store nothing.
+    pub lfs_sizes: BTreeMap<RepositoryId, ByteSize>,
     /// Bytes that live attempts are transferring to each fileserver.
     pub arriving: PerId<FileserverId, ByteSize>,
     /// Bytes about to leave each fileserver: replicas that no longer count or are being moved.
@@ -94,6 +96,11 @@ impl FleetView {
         let live = repository.replicas.iter().filter(|replica| replica.state == ReplicaState::Live);
         let fileservers = live.filter_map(|replica| self.fileservers.get(&replica.fileserver_id));
         fileservers.filter(|fileserver| fileserver.counts_for_replication).collect()
+    }
+
+    /// Returns the space that a replica takes, with its LFS objects.
+    pub fn replica_bytes(&self, repository: &Repository) -> ByteSize {
+        repository.bytes + self.lfs_sizes.get(&repository.id).copied().unwrap_or_default()
     }
 
     /// Returns the results of the placement rules for a repository.

@@ -123,7 +123,8 @@ fn weakened(before: &Outcome, after: &Outcome, names: &Names) -> AffectedReposit
 /// `repaired` holds the repositories of the additional actions.
 fn cost(before: &Outcome, after: &Outcome, mut repaired: BTreeSet<RepositoryId>) -> Cost {
     let stored = |outcome: &Outcome| -> u64 {
-        let size = |row: &Spread| row.bytes.as_u64().saturating_mul(row.replicas.unsigned_abs());
+        let size =
+            |row: &Spread| row.replica_bytes().as_u64().saturating_mul(row.replicas.unsigned_abs());
         let rows = outcome.spreads.values();
         rows.map(|row| scale(size(row), outcome.weights.of(Some(row.id)))).sum()
     };

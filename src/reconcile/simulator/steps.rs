@@ -1,6 +1,8 @@
 //! Records what a worker records when a step succeeds. Agents are assumed to confirm whatever the
 //! database says about their replicas.
 
+use std::collections::BTreeMap;
+
 use futures::future::join_all;
 use tokio::sync::Mutex;
 use trued_db::storage::guards::WriteOutcome;
@@ -8,7 +10,7 @@ use trued_db::storage::purges::{self, PendingPurge, PurgeDecision};
 use trued_db::storage::removals::{self, QuarantineRecord, RemovalDecision};
 use trued_db::storage::removed_replicas::{self, RemovedReplica};
 use trued_db::storage::replicas::{self, PackStats, ReplicaMeasurement};
-use trued_db::storage::{bases, maintenance, repositories};
+use trued_db::storage::{bases, lfs, maintenance, repositories};
 use trued_db::topology::fileservers;
 use trued_db::write_gate::permit_repair;
 use trued_db::{Database, DatabaseError};
@@ -27,6 +29,7 @@ struct Batch {
     repositories: Vec<Repository>,
     replicas: Vec<Replica>,
     fileservers: Vec<Fileserver>,
+    lfs_sizes: BTreeMap<RepositoryId, ByteSize>,
     /// Held by a step on a fork, whose size depends on the links that earlier steps left.
     bases: Mutex<()>,
 }
@@ -43,6 +46,7 @@ pub(super) async fn perform_all(
         repositories: repositories::by_ids(db, &ids).await?,
         replicas: repositories::replicas_of(db, &ids).await?,
         fileservers: fileservers::all(db).await?,
+        lfs_sizes: lfs::sizes::of(db, &ids).await?,
         bases: Mutex::new(()),
     };
     let steps: Vec<_> = attempts.iter().map(|attempt| perform(db, &batch, attempt)).collect();
@@ -182,13 +186,14 @@ impl StepRun<'_> {
         self.replicas.iter().find(|replica| replica.fileserver_id == source)?.base
     }
 
-    /// Returns the space that a replica of this size takes on the target. Its base counts unless
-    /// another repository links it there.
+    /// Returns the space that a replica with this much Git data takes on the target. Its base
+    /// counts unless another repository links it there.
     async fn footprint(
         &self,
         bytes: ByteSize,
         base: Option<SharedBase>,
     ) -> trued_db::Result<Footprint> {
+        let bytes = bytes + self.batch.lfs_sizes.get(&self.id).copied().unwrap_or_default();
         let whole = Footprint { own: bytes.as_i64(), shared: 0 };
         let Some(base) = base else { return Ok(whole) };
         let mut others = bases::links(self.db, base.id).await?;
@@ -268,6 +273,7 @@ impl StepRun<'_> {
                 return Ok(Effect::new(Kind::Other));
             }
         } else {
+            self.complete_lfs_copies(&confirmed).await?;
             let decision = removals::begin(db, id, target, version, epoch, &confirmed).await?;
             if !matches!(decision, RemovalDecision::Marked) {
                 return Err(refusal("the replica is still needed"));
@@ -280,6 +286,18 @@ impl StepRun<'_> {
             _ => Kind::Removed,
         })
         .await
+    }
+
+    /// Before it removes a replica, a worker gives the `others` the LFS objects that they lack.
+    async fn complete_lfs_copies(&self, others: &[FileserverId]) -> trued_db::Result<()> {
+        let Self { db, id, .. } = *self;
+        if self.batch.lfs_sizes.contains_key(&id) {
+            for &other in others {
+                let missing = Vec::from_iter(lfs::copies::missing(db, id, other).await?);
+                lfs::copies::clear_missing(db, id, other, &missing).await?;
+            }
+        }
+        Ok(())
     }
 
     async fn quarantine(&self, kind: Kind) -> trued_db::Result<Effect> {

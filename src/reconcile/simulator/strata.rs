@@ -57,7 +57,7 @@ pub(super) async fn divide(
         };
         for spread in spreads(db, chunk).await? {
             // A large repository may not fit on the fileservers that would keep its zone.
-            let size = spread.bytes.as_u64().checked_ilog10();
+            let size = spread.replica_bytes().as_u64().checked_ilog10();
             let key = (forbidden.remove(&spread.id), spread.replication_factor, spread.zones, size);
             groups.entry(key).or_default().push(spread.id);
         }

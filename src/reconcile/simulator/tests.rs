@@ -27,6 +27,7 @@ use fixture::Fixture;
 
 mod fixture;
 mod gate;
+mod lfs;
 mod relational;
 mod spellings;
 mod zones;

@@ -257,8 +257,10 @@ pub async fn random_repositories(
         None => db
             .read(
                 r"/* simulation::random_repositories */
-                  SELECT id, bytes
-                    FROM repositories
+                  SELECT id,
+                         bytes + COALESCE((SELECT l.bytes FROM lfs_sizes l
+                                            WHERE l.repository_id = p.id), 0)
+                    FROM repositories p
                   {postgres: TABLESAMPLE SYSTEM (CAST($1 AS BIGINT) / 21474836.47) REPEATABLE (0)}
                   {sqlite: WHERE id % 2147483647 * 1327217885 % 2147483647 < $1}",
             )
@@ -268,6 +270,8 @@ pub async fn random_repositories(
                 r"/* simulation::random_replicas */
                   SELECT r.repository_id,
                          (SELECT p.bytes FROM repositories p WHERE p.id = r.repository_id)
+                           + COALESCE((SELECT l.bytes FROM lfs_sizes l
+                                        WHERE l.repository_id = r.repository_id), 0)
                     FROM replicas r
                    WHERE r.fileserver_id = $2
                      AND r.repository_id % 2147483647 * 1327217885 % 2147483647 < $1",

@@ -6,6 +6,7 @@
 
 pub mod choice;
 pub mod copies;
+pub mod sizes;
 
 use trued_model::id::RepositoryId;
 use trued_model::lfs::LfsState;

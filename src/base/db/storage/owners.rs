@@ -124,15 +124,22 @@ pub async fn usage(db: &Database, owner: &str) -> Result<ByteSize> {
 }
 
 /// Whether the owner's repositories, removed ones included, take more than `size` in one replica.
+/// LFS objects count unless they are in an external store.
 pub async fn stores_more_than(db: &Database, owner: &str, size: ByteSize) -> Result<bool> {
     // The exact view may read each repository of the owner, and the table spares large ones that.
     let sql = r"/* owners::stores_more_than */
         SELECT EXISTS (SELECT 1
                          FROM owners
-                        WHERE owner = $1 AND git_bytes + shared_bytes > $2)
+                        WHERE owner = $1
+                          AND git_bytes + shared_bytes
+                              + CASE lfs_store WHEN 'fileservers' THEN lfs_bytes ELSE 0 END > $2)
             OR EXISTS (SELECT 1
                          FROM owner_usage
-                        WHERE owner = $1 AND bytes - lfs_bytes + shared_bytes > $2)";
+                        WHERE owner = $1
+                          AND bytes + shared_bytes
+                              - CASE lfs_store WHEN 'fileservers' THEN 0 ELSE lfs_bytes END > $2)
+          FROM fleet_settings
+         WHERE id = 1";
     db.read(sql).bind(owner).bind(size).scalar().await
 }
 

@@ -152,7 +152,9 @@ const TOTALS: &str = r"/* drains::compute_totals */
     WITH leaving AS (SELECT {sqlite: value AS id FROM json_each($1)}
                             {postgres: unnest(CAST($1 AS BIGINT[])) AS id}),
     wanted AS (
-      SELECT p.id, p.bytes, held.base_id, held.shared_bytes,
+      SELECT p.id, held.base_id, held.shared_bytes,
+             p.bytes + COALESCE((SELECT l.bytes FROM lfs_sizes l
+                                  WHERE l.repository_id = p.id), 0) AS bytes,
              p.removed_at IS NOT NULL AS is_removed,
              CASE
                WHEN p.removed_at IS NOT NULL AND s.remaining < p.replication_factor
@@ -211,7 +213,10 @@ async fn compute_totals(tx: &mut Tx, leaving: &Ids) -> Result<EvacuationTotals> 
     let sql = r"/* drains::bytes_by_fileserver */
         SELECT fileserver_id, CAST(sum(bytes) AS BIGINT)
           FROM (SELECT r.fileserver_id,
-                       sum(r.bytes - r.shared_bytes) + max(r.shared_bytes) AS bytes
+                       sum(r.bytes - r.shared_bytes
+                           + COALESCE((SELECT l.bytes FROM lfs_sizes l
+                                        WHERE l.repository_id = r.repository_id), 0))
+                         + max(r.shared_bytes) AS bytes
                   FROM replicas r
                  WHERE r.fileserver_id {IN $1}
                    AND r.state IN ('live', 'leaving')
@@ -224,7 +229,9 @@ async fn compute_totals(tx: &mut Tx, leaving: &Ids) -> Result<EvacuationTotals> 
           FROM (SELECT o.fileserver_id,
                        f.id = min(f.id) OVER (PARTITION BY held.id, f.rack_id) AS is_first_in_rack,
                        CASE WHEN p.bytes > held.shared_bytes THEN p.bytes - held.shared_bytes
-                            ELSE 0 END AS bytes,
+                            ELSE 0 END
+                         + COALESCE((SELECT l.bytes FROM lfs_sizes l
+                                      WHERE l.repository_id = p.id), 0) AS bytes,
                        p.replication_factor - count(*) OVER (PARTITION BY held.id) AS missing
                   FROM (SELECT repository_id + 0 AS id, max(shared_bytes) AS shared_bytes
                           FROM replicas
@@ -357,7 +364,7 @@ async fn count_remaining(db: &Database) -> Result<u64> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, sqlx_macros::FromRow)]
 pub struct ReplicaUsage {
     pub replicas: i64,
-    /// Each base counts once.
+    /// Includes LFS objects. Each base counts once.
     pub bytes: ByteSize,
 }
 
@@ -367,8 +374,12 @@ pub async fn replica_usage(db: &Database, id: FileserverId) -> Result<ReplicaUsa
         r"/* drains::replica_usage */
           SELECT CAST(COALESCE(sum(links), 0) AS BIGINT) AS replicas,
                  CAST(COALESCE(sum(bytes), 0) AS BIGINT) AS bytes
-            FROM (SELECT count(*) AS links, sum(bytes - shared_bytes) + max(shared_bytes) AS bytes
-                    FROM replicas
+            FROM (SELECT count(*) AS links,
+                         sum(bytes - shared_bytes
+                             + COALESCE((SELECT l.bytes FROM lfs_sizes l
+                                          WHERE l.repository_id = r.repository_id), 0))
+                           + max(shared_bytes) AS bytes
+                    FROM replicas r
                    WHERE fileserver_id = $1
                    GROUP BY base_id) AS by_base",
     )

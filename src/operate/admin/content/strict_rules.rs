@@ -9,7 +9,7 @@ use crate::loaded_goals::fresh_definitions;
 use crate::lookup::fileservers_by_id;
 use crate::state::Admin;
 use tokio::time::{Instant, timeout_at};
-use trued_db::storage::repositories;
+use trued_db::storage::{lfs, repositories};
 use trued_goals::Goal;
 use trued_goals::session::{Assumption, ForbiddenPlacements, GoalError};
 use trued_model::ByteSize;
@@ -73,7 +73,7 @@ pub(crate) async fn notice(admin: &Admin, proposed: Proposed<'_>) -> Result<Stri
 /// The repositories that the rules are evaluated for.
 struct Sample {
     fleet: BTreeMap<FileserverId, Fileserver>,
-    /// Under their names after the change.
+    /// Under their names after the change. Their `bytes` include the replicas' LFS objects.
     repositories: Vec<Repository>,
     replicas: BTreeSet<(RepositoryId, FileserverId)>,
     /// Whether the change may affect other repositories too.
@@ -116,6 +116,10 @@ impl Sample {
                 name.clone_into(&mut only.name);
             }
             _ => found.retain(|repository| repository.removed_at.is_none()),
+        }
+        let lfs_sizes = lfs::sizes::of(db, &ids).await?;
+        for repository in &mut found {
+            repository.bytes += lfs_sizes.get(&repository.id).copied().unwrap_or_default();
         }
         found.sort_by(|left, right| left.name.cmp(&right.name));
         let replicas = replicas.iter().map(|row| (row.repository_id, row.fileserver_id)).collect();

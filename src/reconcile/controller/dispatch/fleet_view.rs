@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use trued_db::Database;
-use trued_db::storage::{bases, repositories};
+use trued_db::storage::{bases, lfs, repositories};
 use trued_model::ByteSize;
 use trued_model::attempt::Attempt;
 use trued_model::base::BaseId;
@@ -38,7 +38,8 @@ pub(super) async fn load(
     let repairs = shared.repairs();
     let needs_flows = ready.iter().any(|finding| placing_repair(&repairs, finding).is_some());
     let unreported = async { if needs_flows { outflow.refresh(db).await } else { Ok(Vec::new()) } };
-    let (repositories, unreported) = tokio::try_join!(load_repository_views(db, &ids), unreported)?;
+    let (repositories, lfs_sizes, unreported) =
+        tokio::try_join!(load_repository_views(db, &ids), lfs::sizes::of(db, &ids), unreported)?;
 
     let linked: BTreeSet<BaseId> = repositories
         .values()
@@ -51,6 +52,7 @@ pub(super) async fn load(
         base_holders,
         fileservers: fileservers.into_iter().map(|server| (server.id, server)).collect(),
         repositories,
+        lfs_sizes,
         arriving: arriving_bytes(running),
         leaving: outflow.bytes(),
         inode_flows: outflow.inodes(),

@@ -279,7 +279,8 @@ async fn sample<S: Snapshot>(
         // `+ 0` keeps the engines from using the indexes on those columns.
         let text = format!(
             r"SELECT w.repository_id,
-                     (SELECT p.bytes
+                     (SELECT p.bytes + COALESCE((SELECT l.bytes FROM lfs_sizes l
+                                                  WHERE l.repository_id = p.id), 0)
                         FROM repositories p
                        WHERE p.id = w.repository_id
                          AND p.removed_at IS NULL

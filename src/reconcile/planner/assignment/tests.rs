@@ -14,6 +14,7 @@ use crate::testing::{
 use crate::view::FleetView;
 
 mod forks;
+mod lfs;
 mod rules;
 mod zones;
 

@@ -33,7 +33,7 @@ pub(crate) struct Reader {
 pub(crate) fn bytes_read(step: Step) -> Option<fn(&Spread) -> ByteSize> {
     match step {
         Step::Scrub | Step::Repack | Step::VerifyBackup => Some(|repository| repository.bytes),
-        Step::ScrubLfs => Some(|repository| repository.lfs_bytes),
+        Step::ScrubLfs => Some(Spread::all_lfs_bytes),
         _ => None,
     }
 }

@@ -76,6 +76,11 @@ const MIGRATIONS: &[MigrationSource] = &[
         description: "lfs unmoved",
         files: &[SqlFile::Shared(include_str!("../../../../../migrations/0321_lfs_unmoved.sql"))],
     },
+    MigrationSource {
+        version: 322,
+        description: "lfs sizes",
+        files: &[SqlFile::Shared(include_str!("../../../../../migrations/0322_lfs_sizes.sql"))],
+    },
 ];
 
 /// Text in shared files, and its replacement on SQLite. Like the files, these rules determine the
