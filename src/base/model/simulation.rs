@@ -184,6 +184,7 @@ keyword_enum!(
         ChangedOnDisk = "changed-on-disk",
         InDoubtPush = "in-doubt-push",
         MissingLfsObject = "missing-lfs-object",
+        MissingLfsCopy = "missing-lfs-copy",
         OutdatedBackup = "outdated-backup",
     }
 );
@@ -205,6 +206,7 @@ impl From<Fault> for Regression {
             Fault::ChangedOnDisk => "a replica that changed on disk is no longer verified",
             Fault::InDoubtPush => "an in-doubt push is no longer recovered",
             Fault::MissingLfsObject => "a missing LFS object is no longer restored",
+            Fault::MissingLfsCopy => "a replica that lacks an LFS object no longer gets a copy",
             Fault::OutdatedBackup => "a changed repository is no longer backed up",
         };
         let effect = if fault == Fault::OutdatedBackup { "backups stop" } else { "healing stops" };

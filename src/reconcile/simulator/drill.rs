@@ -125,7 +125,7 @@ fn is_healed(casualty: &Casualty, ledger: &Ledger) -> bool {
         Fault::LastReplica => casualty.healthy_count > 1,
         Fault::ChangedOnDisk => has_run(Step::Verify),
         Fault::InDoubtPush => has_run(Step::RecoverPush),
-        Fault::MissingLfsObject => has_run(Step::ReconcileLfs),
+        Fault::MissingLfsObject | Fault::MissingLfsCopy => has_run(Step::ReconcileLfs),
         Fault::OutdatedBackup => has_run(Step::BackUp),
     }
 }

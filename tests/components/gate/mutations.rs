@@ -79,6 +79,7 @@ const OF_HEALING_GOALS: &[Mutation] = &[
     ("pushes-finish", "'open'", "'opened'", Stops(Fault::InDoubtPush)),
     ("pushes-finish", "NOT IN", "IN", Stops(Fault::InDoubtPush)),
     ("lfs-objects-intact", "state IN", "state NOT IN", Stops(Fault::MissingLfsObject)),
+    ("lfs-objects-replicated", "WHERE online", "WHERE NOT online", Stops(Fault::MissingLfsCopy)),
     ("backups-current", "due_since <=", "due_since >=", Stops(Fault::OutdatedBackup)),
     ("backups-current", "= 5m", "= 5d", Stops(Fault::OutdatedBackup)),
     ("changes-finish", "goal IS NULL", "goal IS NOT NULL", OverlooksRareFault),

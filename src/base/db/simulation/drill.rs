@@ -45,13 +45,13 @@ const CREATE_CASUALTIES: [&str; 2] = [
         JOIN repositories c ON c.name = p.name || ' ' || fault.value",
 ];
 
-const INJECT_FAULTS: [&str; 8] = [
+const INJECT_FAULTS: [&str; 9] = [
     r"/* simulation::delete_models, simulation */
       DELETE FROM repositories
        WHERE id NOT IN (SELECT repository_id FROM repository_labels WHERE key = 'drill fault')",
     r"/* simulation::configure_stores, simulation */
       UPDATE fleet_settings
-         SET backup_store = 'simulated', lfs_store = 'simulated'",
+         SET backup_store = 'simulated', lfs_store = 'fileservers'",
     r"/* simulation::reset_fileservers, simulation */
       UPDATE fileservers
          SET health = CASE WHEN name LIKE 'offline %' THEN 'offline' ELSE 'online' END,
@@ -91,11 +91,18 @@ const INJECT_FAULTS: [&str; 8] = [
       SELECT id, 'open', version, 0, 'simulated', '[]', '[]', last_pushed_at, last_pushed_at
         FROM repositories
        WHERE name LIKE '% in-doubt-push'",
-    r"/* simulation::inject_missing_lfs_object, simulation */
-      INSERT INTO lfs_objects (repository_id, oid, bytes, state, checked_at)
-      SELECT id, hex(checksum), 1, 'missing', last_pushed_at
+    r"/* simulation::inject_lfs_objects, simulation */
+      INSERT INTO lfs_objects (repository_id, oid, bytes, state, checked_at, replicated)
+      SELECT id, hex(checksum), 1,
+             CASE WHEN name LIKE '% missing-lfs-object' THEN 'missing' ELSE 'intact' END,
+             last_pushed_at, TRUE
         FROM repositories
-       WHERE name LIKE '% missing-lfs-object'",
+       WHERE name LIKE '% missing-lfs-object' OR name LIKE '% missing-lfs-copy'",
+    r"/* simulation::inject_missing_lfs_copy, simulation */
+      INSERT INTO lfs_missing_copies (repository_id, oid, fileserver_id, since)
+      SELECT repository_id, oid, (SELECT min(id) FROM fileservers), checked_at
+        FROM lfs_objects
+       WHERE state = 'intact'",
 ];
 
 /// A repository that was given a fault, as it is now.

@@ -28,11 +28,24 @@ async fn every_standard_fault_heals_until_its_goal_stops_even_without_a_fleet() 
         "inventory-matches",
         "pushes-finish",
         "lfs-objects-intact",
+        "lfs-objects-replicated",
         "backups-current",
     ];
     let stopped = goals.map(|goal| format!("goals.{goal}.mode = 'observe'\n")).concat();
     let report = fleet(0, 0).await.plan(&[policy(&stopped)]).await;
     assert_eq!(faults(&report), Fault::ALL);
+}
+
+#[tokio::test]
+async fn each_lfs_goal_heals_a_fault_of_its_own() {
+    let fleet = fleet(0, 0).await;
+    for (goal, fault) in [
+        ("lfs-objects-intact", Fault::MissingLfsObject),
+        ("lfs-objects-replicated", Fault::MissingLfsCopy),
+    ] {
+        let report = fleet.plan(&[policy(&format!("goals.{goal}.mode = 'observe'"))]).await;
+        assert_eq!(faults(&report), [fault]);
+    }
 }
 
 trued_testkit::on_each_engine! {
