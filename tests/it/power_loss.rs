@@ -4,6 +4,7 @@
 //! disks are compared with the database before any process restarts, so no repair can hide a loss.
 
 mod disks;
+mod lfs;
 mod pusher;
 
 use crate::batches::{
@@ -40,7 +41,7 @@ anonymous_writes = true
 "#;
 
 /// With a shared disk, one component's sync would also save the writes of the others.
-const DISKS: &[&str] = &["database", "fs-1", "fs-2", "fs-3", "fs-4"];
+const DISKS: &[&str] = &["database", "fs-1", "fs-2", "fs-3", "fs-4", "lfs"];
 
 /// The goal that removes the replicas of an evacuation.
 const REMOVAL_GOAL: &str = "fileservers-evacuate";
@@ -207,13 +208,7 @@ fn pack_merge(site: &mut Site) {
 
 /// Shows that the cuts discard unsynced writes, and that the checks notice. Ruins the fleet.
 fn control_without_syncs(site: &mut Site) {
-    let library = disks::build_no_sync_library(&site.fleet.directory);
-    site.fleet.agent_environment.push(("LD_PRELOAD".to_owned(), library.display().to_string()));
-    for number in 1..=site.fleet.agents.len() {
-        site.fleet.restart_agent(number);
-    }
-    site.wait_for_agents();
-    site.heal();
+    site.disable_syncs_of_agents();
     hold_small_copies(site, 2, 1);
     site.cut_power();
     let losses = site.losses();
@@ -255,18 +250,27 @@ struct Site {
     disks: Disks,
     /// The repositories whose creation was acknowledged, by name.
     expected: BTreeMap<String, Expected>,
+    lfs: lfs::Ledger,
 }
 
 impl Site {
-    /// Starts a fleet whose repositories are on the first three of four fileservers.
-    fn start(directory: &Path) -> Self {
+    /// Starts a fleet with three fileservers and a router, but no worker.
+    fn empty(directory: &Path, store: lfs::Store) -> Self {
         let disks = Disks::create(directory, DISKS);
         let database = TestDatabase::sqlite(&directory.join("database"));
-        let mut fleet = TestFleet::start(directory, &database.url, 3, SETTINGS);
-        let router = fleet.add_router("rt-1", &[]).git;
+        let settings = format!("{SETTINGS}{}", store.settings(directory));
+        let mut fleet = TestFleet::start(directory, &database.url, 3, &settings);
+        fleet.add_router("rt-1", &[]);
+        Self { fleet, disks, expected: BTreeMap::new(), lfs: lfs::Ledger::new(store) }
+    }
+
+    /// Starts a fleet whose repositories are on the first three of four fileservers.
+    fn start(directory: &Path) -> Self {
+        let mut site = Self::empty(directory, lfs::Store::Fileservers);
+        let Self { fleet, expected, .. } = &mut site;
+        let router = fleet.router_address(1);
         let sources = directory.join("sources");
-        let mut expected = BTreeMap::new();
-        for name in import_tiny_repositories(&fleet, &sources) {
+        for name in import_tiny_repositories(fleet, &sources) {
             let refs = references(&sources.join(&name));
             expected.insert(name, Expected::Refs(refs));
         }
@@ -277,7 +281,7 @@ impl Site {
             expected.insert(name.to_owned(), Expected::Pushes(pusher));
         }
         fleet.add_agent_in(4, 4, "100GiB".to_owned());
-        Self { fleet, disks, expected }
+        site
     }
 
     /// Expects a new repository to keep the refs that it has now.
@@ -343,6 +347,22 @@ impl Site {
         self.heal();
     }
 
+    /// Returns the environment variable that disables a process's syncs.
+    fn no_sync_variable(&self) -> (String, String) {
+        let library = disks::build_no_sync_library(&self.fleet.directory);
+        ("LD_PRELOAD".to_owned(), library.display().to_string())
+    }
+
+    fn disable_syncs_of_agents(&mut self) {
+        let variable = self.no_sync_variable();
+        self.fleet.agent_environment.push(variable);
+        for number in 1..=self.fleet.agents.len() {
+            self.fleet.restart_agent(number);
+        }
+        self.wait_for_agents();
+        self.heal();
+    }
+
     fn wait_for_agents(&self) {
         for number in 1..=self.fleet.agents.len() {
             wait_until("the agent responds", secs(60), || self.fleet.check_agent(number));
@@ -381,7 +401,7 @@ impl Site {
     /// starts with the repository's name.
     fn losses(&self) -> Vec<String> {
         let rows = replica_rows(&self.fleet);
-        let mut losses = Vec::new();
+        let mut losses = self.lfs.losses(&self.fleet, &rows);
         for (name, expected) in &self.expected {
             let mut intact = 0;
             for row in rows.iter().filter(|row| row.name == *name) {
