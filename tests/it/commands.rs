@@ -51,6 +51,11 @@ const COMMANDS: &[(&str, &str, i32)] = &[
     ("repo scrub", "demo --dry-run", 0),
     ("repo purge-unreachable", "demo --reason x --dry-run", 0),
     ("repo purge-lfs", "demo not-a-hash --reason x --dry-run", 2),
+    ("lfs store", "", 0),
+    ("lfs store", "--wait", 0),
+    ("lfs store", "off --reason x --dry-run", 0),
+    ("lfs store", "off --reason x", 2),
+    ("lfs store", "fileservers --reason x", 0),
     ("repo set", "demo --replicas 2 --dry-run", 0),
     // Before the default drops to two replicas, which would make `ok-to-stop` depend on placement.
     ("mirror add", "upstream-copy file:///srv/a.git", 2),

@@ -10,7 +10,7 @@ use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use trued_db::testing::postgres_server;
-use trued_testkit::engine::{TestDatabase, psql};
+use trued_testkit::engine::{TestDatabase, execute, psql};
 use trued_testkit::fault_proxy::{FaultProxy, ProxyMode};
 use trued_testkit::fleet::RouterAddresses;
 use trued_testkit::fleet::TestFleet;
@@ -104,13 +104,24 @@ fn dependencies_that_only_a_worker_lacks_are_reported() {
 #[ignore = "runs with --full"]
 fn a_local_fleet_does_not_recreate_its_lfs_store() {
     let mut up = LocalFleet::quiet(&["--fileservers", "1"]);
+    up.policy().set(&["replication.minimum=1"]);
+    up.run_ok(&["repo", "create", "site", "--replicas", "1"]);
     up.process().signal("TERM");
     assert_eq!(up.process().wait_for_exit(secs(60)), Some(0));
-    let store = up.data().join("objects");
-    fs::rename(&store, up.directory.path().join("moved")).unwrap();
+    // An earlier release has stored an object in the directory, which is no longer mounted.
+    let store = up.data().canonicalize().unwrap().join("objects");
+    let choose = format!("UPDATE fleet_settings SET lfs_store = '{}'", store.display());
+    execute(&up.database_url(), choose);
+    let insert = format!(
+        "INSERT INTO lfs_objects (repository_id, oid, bytes, state, checked_at)
+         SELECT id, '{}', 1, 'intact', 0 FROM repositories",
+        "a".repeat(64)
+    );
+    execute(&up.database_url(), insert);
     up.launch();
     wait_for_codes(|| up.json(&["status"]), &[("LFS_STORE_DOWN", "")]);
     assert!(!store.exists());
+    assert_eq!(up.json(&["lfs", "store"])["objects_left"], 1);
 }
 
 /// The command and the probe port of a component.

@@ -165,7 +165,8 @@ fn local_fleet_serves_objects_from_the_api_and_keeps_them_for_an_undelete() {
         });
         assert!(response.0 == status && response.1.contains(text), "{response:?}");
     }
-    assert!(up.data().join("objects/lfs").is_dir());
+    assert_eq!(crate::lfs_move::count_copies(&up.replicas("thing")[0]), 1);
+    assert!(!up.data().join("objects").exists());
 
     up.run_ok(&["repo", "remove", "thing", "--yes", "--reason", "a test"]);
     up.run_ok(&["repo", "undelete", "thing", "--reason", "a test"]);

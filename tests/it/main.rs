@@ -55,6 +55,7 @@ mod key_rotation;
 mod large;
 mod lfs;
 mod lfs_goals;
+mod lfs_move;
 mod lfs_replicas;
 mod mirrors;
 mod pack_checker;

@@ -1,6 +1,7 @@
 //! Opens the databases, disks and backups that earlier releases wrote, and compares the result with
 //! what those releases reported. `script/release-fixture` stores both.
 
+use crate::lfs_move::{count_copies, count_objects};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::fs;
@@ -180,6 +181,32 @@ fn assert_opens_whole(up: &mut LocalFleet, report: &Value) {
         assert_serves(up, report, name, token);
     }
     assert_accepts_pushes(up, report, token);
+    assert_leaves_its_lfs_store(up, report, token);
+}
+
+/// Checks that the fleet moves the objects in `objects/` by itself, and then does without it.
+fn assert_leaves_its_lfs_store(up: &mut LocalFleet, report: &Value, token: &str) {
+    up.run_ok(&["lfs", "store", "--wait", "--timeout", "1m"]);
+    for name in ["team/site", REMOVED] {
+        wait_for_lfs_copies(up, name);
+    }
+    let store = up.data().join("objects");
+    assert_eq!(count_objects(&store), 0);
+
+    up.process().signal("TERM");
+    assert_eq!(up.process().wait_for_exit(secs(60)), Some(0));
+    up.launch();
+    assert!(!store.exists());
+    assert_serves_lfs(up, report, REMOVED, token);
+}
+
+fn wait_for_lfs_copies(up: &LocalFleet, name: &str) {
+    let has_copies = || {
+        let copies: Vec<_> = up.replicas(name).iter().map(count_copies).collect();
+        if copies.iter().all(|count| *count == 1) { Ok(()) } else { Err(format!("{copies:?}")) }
+    };
+    let what = format!("the replicas of {name} have its LFS object");
+    wait_until_with_diagnostics(&what, secs(60), has_copies, || up.logs());
 }
 
 /// Checks a fleet that has lost its database, and with it the tokens and the earlier revisions.
@@ -196,6 +223,7 @@ fn assert_recovered(up: &LocalFleet, report: &Value) {
         }
     }
     assert_accepts_pushes(up, report, token);
+    wait_for_lfs_copies(up, "team/site");
 }
 
 fn assert_muted(status: &Value, report: &Value) {
@@ -257,10 +285,17 @@ fn assert_accepts_pushes(up: &LocalFleet, report: &Value, token: &str) {
         "{}",
         output_text(&forced)
     );
+    assert_serves_lfs(up, report, "team/site", token);
+}
 
+/// Uses the clone that [`assert_serves`] left, which must not have pulled the object yet.
+fn assert_serves_lfs(up: &LocalFleet, report: &Value, name: &str, token: &str) {
+    let clone = up.sources().join(name);
     if !git_succeeds(&clone, &["lfs", "version"]) {
         return skip("git-lfs is not installed");
     }
+    let url = authenticated(&up.json(&["repo", "show", name]), token);
+    git(&clone, &["remote", "set-url", "origin", &url]);
     git(&clone, &["lfs", "install", "--local"]);
     git(&clone, &["lfs", "pull"]);
     assert_eq!(fs::read_to_string(clone.join("large.bin")).unwrap(), text(&report["large_file"]));

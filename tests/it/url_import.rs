@@ -75,7 +75,8 @@ fn imports_carry_refs_head_and_lfs_objects_from_paths_http_and_ssh() {
     fs::write(old, "old").unwrap();
     let path = source.to_str().unwrap();
 
-    expect(&mut import(&fleet, &[path]), 1, "lfs.url is not set");
+    fleet.run_ok(&["lfs", "store", "off", "--yes", "--reason", "a test"]);
+    expect(&mut import(&fleet, &[path]), 1, "Git LFS is off");
     assert!(!expect(&mut import(&fleet, &[path, "--skip-lfs"]), 0, "skipped").contains("LFS"));
 
     fleet.environment.push(("TRUED_LFS__URL".to_owned(), root.join("store").display().to_string()));

@@ -16,6 +16,7 @@ use trued_runtime::recovery_key::{Opened, Purpose, RecoveryKeys, Unauthentic};
 use crate::access::secrets::{self, Secret};
 use crate::policy::{branch_rules, exceptions};
 use crate::reconcile::{recovery_hold, revisions};
+use crate::storage::lfs::choice;
 use crate::storage::mirrors::prefixes;
 use crate::{Database, DatabaseError, Result};
 
@@ -161,6 +162,7 @@ impl Describer<'_> {
                 fileservers,
                 ssh_host_key,
                 mirrored_prefixes,
+                lfs_store: Some(choice::read(self.db).await?),
                 ..FleetPolicy::default()
             };
 

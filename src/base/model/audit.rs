@@ -40,6 +40,7 @@ keyword_enum!(
         InventoryRestore = "inventory.restore",
         JoinTokenCreate = "join-token.create",
         JoinTokenRevoke = "join-token.revoke",
+        LfsStore = "lfs.store",
         MirrorAdd = "mirror.add",
         MirrorRemove = "mirror.remove",
         MirrorSet = "mirror.set",

@@ -9,6 +9,7 @@ use crate::Timestamp;
 use crate::branch_rules::BranchRules;
 use crate::exception::Exception;
 use crate::labels::Labels;
+use crate::lfs::StoreChoice;
 use crate::mirror::MirroredPrefix;
 use crate::recovery_key::Sealed;
 use crate::revision::DefinitionFiles;
@@ -41,6 +42,9 @@ pub struct FleetPolicy {
     /// Stored descriptions may lack it.
     #[serde(default)]
     pub mirrored_prefixes: Vec<MirroredPrefix>,
+    /// `None` in the descriptions of releases up to 0.2.0.
+    #[serde(default)]
+    pub lfs_store: Option<StoreChoice>,
 }
 
 /// What placement knows about a fileserver from its operators.

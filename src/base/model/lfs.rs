@@ -52,7 +52,8 @@ impl LfsState {
 }
 
 /// Where a fleet stores its LFS objects. The database records the choice for all processes.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
 pub enum StoreChoice {
     Off,
     /// One copy, in the store with this URL.
@@ -68,6 +69,14 @@ pub enum StoreChoice {
 }
 
 impl StoreChoice {
+    /// Returns the URL of the external store that has objects, if there is one.
+    pub fn external(&self) -> Option<&str> {
+        match self {
+            Self::External(url) | Self::Moving { from: url } => Some(url),
+            Self::Off | Self::Fileservers { .. } => None,
+        }
+    }
+
     /// Checks that a process whose `lfs.url` is `configured` would use the chosen store.
     ///
     /// # Errors

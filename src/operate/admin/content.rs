@@ -7,6 +7,7 @@ pub mod forks;
 pub mod imports;
 pub mod interrupted;
 pub mod lfs;
+pub mod lfs_store;
 pub mod mirrors;
 pub mod overview;
 pub mod populate;

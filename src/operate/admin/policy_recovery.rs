@@ -6,6 +6,7 @@ use trued_api_types::{ChangeResponse, RestorePolicyRequest};
 use trued_db::Database;
 use trued_db::description::recover;
 use trued_db::reconcile::{recovery_hold, revisions};
+use trued_db::storage::lfs::choice;
 use trued_model::fleet_description::{DescribedFileserver, FleetDescription};
 use trued_model::humanize::format_list;
 use trued_model::operator::Operator;
@@ -47,6 +48,8 @@ pub async fn restore(
     let mut description = open(&admin.recovery_keys, &request)?;
     // A new fileserver may have an old one's name, but stand in another country.
     let former = std::mem::take(&mut description.policy.fileservers);
+    // The restore copies the LFS objects from the backup to wherever this fleet stores them.
+    description.policy.lfs_store = Some(choice::read(db).await?);
     let policy = RecoveredPolicy::new(fleet, description, &admin.recovery_keys);
     let report = report(db, &policy, &former).await?;
     if request.dry_run {

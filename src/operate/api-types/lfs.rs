@@ -1,7 +1,7 @@
 //! API types for Git LFS objects.
 
 use crate::ChangeResponse;
-use crate::operation::operations;
+use crate::operation::{mutation_with_required_reason, operations};
 use serde::{Deserialize, Serialize};
 use trued_model::ByteSize;
 use utoipa::ToSchema;
@@ -27,6 +27,66 @@ operations! {
         role: Operator,
         request: Json<LfsOidList>,
         response: LfsOidList,
+    }
+
+    GetLfsStore {
+        id: "lfs_store_get",
+        summary: "Get the fleet's choice of a store for Git LFS objects",
+        method: Get,
+        path: "/lfs/store",
+        role: Viewer,
+        response: LfsStoreStatus,
+    }
+
+    SetLfsStore {
+        id: "lfs_store_set",
+        summary: "Move Git LFS objects to the fileservers, or turn Git LFS on or off",
+        method: Put,
+        path: "/lfs/store",
+        role: Admin,
+        request: Json<SetLfsStoreRequest>,
+        response: ChangeResponse,
+    }
+}
+
+/// Where a fleet stores its Git LFS objects.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum LfsStoreState {
+    Off,
+    External,
+    Moving,
+    Fileservers,
+}
+
+/// The fleet's choice of a store, and the progress of a move.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct LfsStoreStatus {
+    pub store: LfsStoreState,
+    /// The external store that the fleet uses, is leaving or has left.
+    pub url: Option<String>,
+    /// Objects that the move has left. 0 without a move.
+    pub objects_left: i64,
+    /// Their total size.
+    pub bytes_left: ByteSize,
+    /// Repositories that the move has yet to compare with the external store.
+    pub repositories_left: i64,
+    /// Whether the move cannot end before a recovery of the database has been approved.
+    pub awaits_recovery: bool,
+}
+
+/// What an admin can choose. An external store is chosen by the controllers' `lfs.url`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum LfsStoreTarget {
+    Fileservers,
+    Off,
+}
+
+mutation_with_required_reason! {
+    /// Request to change where the fleet stores its Git LFS objects.
+    pub struct SetLfsStoreRequest {
+        pub store: LfsStoreTarget,
     }
 }
 

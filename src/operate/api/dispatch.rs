@@ -3,8 +3,8 @@
 use super::endpoint::Endpoint;
 use trued_admin::access::{branch_rules, components, ssh_keys, tokens};
 use trued_admin::content::{
-    adopt, backups, compare, forks, imports, interrupted, lfs, mirrors, populate, purges, push_log,
-    recovery, refs, removals, repositories, rewind,
+    adopt, backups, compare, forks, imports, interrupted, lfs, lfs_store, mirrors, populate,
+    purges, push_log, recovery, refs, removals, repositories, rewind,
 };
 use trued_admin::fleet::{drains, fileservers, labels, maintenance_leases};
 use trued_admin::monitoring::status;
@@ -114,6 +114,8 @@ pub(crate) fn endpoints() -> Vec<Endpoint> {
         LfsOperation {
             UploadLfsObject => lfs::upload,
             FindMissingLfsObjects => lfs::missing,
+            GetLfsStore => lfs_store::show,
+            SetLfsStore => lfs_store::set,
         }
         MirrorOperation {
             ListMirrors => mirrors::list,

@@ -46,6 +46,7 @@ mod imports;
 mod inventory;
 mod join;
 mod lfs;
+mod lfs_store;
 mod pages;
 mod policy;
 mod policy_recovery;

@@ -17,6 +17,7 @@ mod goal_files;
 mod init;
 mod inventory;
 mod label;
+mod lfs;
 mod migrate;
 mod mirror;
 mod plan;
@@ -50,7 +51,7 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("Control repairs", &["policy", "exception"]),
     ("Copy and recover data", &["mirror", "backup", "inventory"]),
     ("Manage access", &["token", "ssh-key", "branch-rule"]),
-    ("Set up a fleet", &["init", "migrate", "config", "component", "webhook"]),
+    ("Set up a fleet", &["init", "migrate", "config", "component", "webhook", "lfs"]),
     ("Run a component", &["serve", "worker", "router", "agent"]),
     ("Set up your shell", &["generate"]),
 ];
@@ -95,6 +96,8 @@ pub enum Command {
     BranchRule(branch_rule::BranchRuleCommand),
     /// Unsubscribe a removed webhook.
     Webhook(webhook::WebhookCommand),
+    /// Show or choose where Git LFS objects are stored.
+    Lfs(lfs::LfsCommand),
     /// Create, import, inspect, change and remove repositories.
     Repo(repo::RepoCommand),
     /// Manage read-only mirrors of remote repositories.
@@ -247,6 +250,7 @@ pub async fn run(arguments: Arguments) -> anyhow::Result<Exit> {
         Command::SshKey(args) => ssh_key::run(&global, args).await,
         Command::BranchRule(args) => branch_rule::run(&global, args).await,
         Command::Webhook(args) => webhook::run(&global, args).await,
+        Command::Lfs(args) => lfs::run(&global, args).await,
         Command::Repo(args) => repo::run(&global, args).await,
         Command::Mirror(args) => Box::pin(mirror::run(&global, args)).await,
         Command::Backup(args) => Box::pin(backup::run(&global, args)).await,

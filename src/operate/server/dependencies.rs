@@ -15,7 +15,7 @@ use trued_runtime::recovery_key::RecoveryKeys;
 use trued_runtime::shutdown::Shutdown;
 use trued_runtime::tls::ServerCertificate;
 
-use crate::{ServerError, recovery_key};
+use crate::{ServerError, lfs_choice, recovery_key};
 
 /// What one component uses. Its heartbeats report their state.
 #[derive(Debug, Clone)]
@@ -47,7 +47,7 @@ impl Dependencies {
             });
         Ok(DependencyErrors {
             component: component.to_owned(),
-            lfs_store: self.lfs_store.as_ref().and_then(Store::problem),
+            lfs_store: lfs_choice::problem(db, self.lfs_store.as_ref()).await?,
             backup_store: self
                 .backup_store
                 .as_ref()
@@ -56,15 +56,6 @@ impl Dependencies {
             recovery_key,
         })
     }
-}
-
-/// Probes a store until shutdown.
-pub(crate) fn monitor_store(store: Option<&Store>, shutdown: &Shutdown) {
-    let Some(store) = store.cloned() else { return };
-    shutdown.spawn("store", move |stop| {
-        let store = store.clone();
-        async move { store.monitor(&stop, || std::future::ready(Ok(()))).await }
-    });
 }
 
 /// Loads `jwt.issuers_file`, if it is set. Fetches no keys.

@@ -13,6 +13,7 @@ pub mod error;
 pub mod goal_evaluator;
 mod heartbeat;
 pub mod join;
+mod lfs_choice;
 mod listeners;
 pub mod local;
 mod membership;

@@ -8,6 +8,7 @@ mod agents;
 mod child;
 mod directory;
 mod fleet;
+mod former_objects;
 mod readiness;
 mod router_sockets;
 mod startup_progress;
@@ -162,6 +163,10 @@ async fn run_fleet(
 
     let open_db = open_database(startup, &config, &data);
     let (db, identity) = progress.during("the database to open", open_db).await?;
+    if config.lfs.url.is_none() {
+        let adopt = startup.retry(|| former_objects::adopt(&db, &identity.fleet_id, &data, report));
+        config.lfs.url = progress.during("the database to name the LFS store", adopt).await?;
+    }
     let port = router_sockets.http_port()?;
     let size = options.size();
     let register = startup.retry(|| fleet::prepare(&db, &identity, &data, size, port));

@@ -23,7 +23,7 @@ use trued_runtime::process_metrics;
 use trued_runtime::random;
 use trued_runtime::shutdown::Shutdown;
 
-use crate::dependencies::{Dependencies, monitor_store, redis_transport, start_redis_sender};
+use crate::dependencies::{Dependencies, redis_transport, start_redis_sender};
 use crate::error::{ServerError, format_chain};
 use crate::heartbeat::{Heartbeat, database_clock};
 use crate::listeners::{ApiListener, bind_if_set};
@@ -36,7 +36,9 @@ use crate::sighup::handle_sighup;
 use crate::startup::Startup;
 use crate::wiring::ProcessContext;
 use crate::wiring::router::{self, RouterInputs, RouterListeners};
-use crate::{ProcessConfig, credentials, database, notify, probes, recovery_key, ssh, stores};
+use crate::{
+    ProcessConfig, credentials, database, lfs_choice, notify, probes, recovery_key, ssh, stores,
+};
 
 /// Options of a controller process.
 #[derive(Debug)]
@@ -223,7 +225,7 @@ async fn router(
 
     let clock = database_clock(&db).await;
     let lfs_store = stores::lfs_store(&config)?;
-    monitor_store(lfs_store.as_ref(), shutdown);
+    lfs_choice::monitor_external(&db, lfs_store.as_ref(), shutdown);
     let load_lfs =
         || router::lfs_context(&config, lfs_store.as_ref(), &db, &fleet.fleet_id, &clock);
     let lfs = startup.retry(load_lfs).await?;

@@ -31,10 +31,10 @@ use trued_runtime::shutdown::Shutdown;
 use trued_runtime::telemetry::metrics::Registry;
 use trued_runtime::tls::ServerCertificate;
 
-use crate::dependencies::{Dependencies, monitor_store, redis_transport, start_redis_sender};
+use crate::dependencies::{Dependencies, redis_transport, start_redis_sender};
 use crate::heartbeat::{Heartbeat, database_clock};
 use crate::placement::RuledPlacement;
-use crate::{ServerError, goal_evaluator, recovery_key, stores};
+use crate::{ServerError, goal_evaluator, lfs_choice, recovery_key, stores};
 
 /// State shared by all components of one process.
 pub(crate) struct ProcessContext {
@@ -142,7 +142,7 @@ impl ProcessContext {
     /// Starts the tasks that components share, unless an earlier component has.
     fn start_shared_tasks(&self, shutdown: &Shutdown) {
         self.shared_tasks.call_once(|| {
-            monitor_store(self.lfs_store.as_ref(), shutdown);
+            lfs_choice::monitor_external(&self.db, self.lfs_store.as_ref(), shutdown);
             start_redis_sender(self.redis.as_ref(), shutdown);
         });
     }

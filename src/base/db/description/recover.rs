@@ -10,6 +10,7 @@ use trued_model::id::FileserverId;
 use crate::access::secrets::{self, Secret};
 use crate::engine::transaction::{Transactional, Tx};
 use crate::policy::branch_rules;
+use crate::storage::lfs::choice;
 use crate::storage::mirrors::prefixes;
 use crate::{Database, Result};
 
@@ -55,6 +56,7 @@ pub async fn store(
 
     branch_rules::adopt_in(&mut tx, &policy.branch_rules).await?;
     prefixes::replace(&mut tx, &policy.mirrored_prefixes).await?;
+    choice::recover(&mut tx, policy.lfs_store.as_ref()).await?;
     replace_exceptions(&mut tx, &policy.exceptions, *version).await?;
     update_fileservers(&mut tx, &policy.fileservers).await?;
     if let Some(seed) = ssh_host_key {

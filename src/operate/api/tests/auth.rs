@@ -166,6 +166,7 @@ fn viewers_cannot_mutate_and_only_admins_manage_credentials() {
         "/tokens",
         "/repositories/{name}/purge-unreachable",
         "/repositories/{name}/purge-lfs",
+        "/lfs/store",
         "/repositories/{name}/forks",
         "/imports",
         "/ssh-keys",

@@ -14,6 +14,7 @@ const POLICY: &str = "[replication]\ndefault = 5\n";
 fn request(keys: &RecoveryKeys, policy: &str) -> Value {
     let mut description: FleetDescription = FleetDescription::default();
     description.policy.files.insert("policy.toml".to_owned(), policy.to_owned());
+    description.policy.lfs_store = Some(trued_model::lfs::StoreChoice::Off);
     // The rack also makes the request larger than others may be.
     let former = DescribedFileserver { rack: "r".repeat(1 << 20), ..Default::default() };
     description.policy.fileservers.insert("fs-1".to_owned(), former);
@@ -42,6 +43,7 @@ async fn policy_is_restored_once_and_needs_approval_without_its_key() {
     assert_eq!(response["changed"], true, "{response}");
     assert_eq!(fleet_settings::default_replication_factor(db).await.unwrap(), 5);
     assert!(fileservers::all(db).await.unwrap().iter().all(|new| new.weight == 100));
+    assert_eq!(fixture.send("GET", "/api/v1/lfs/store", None).await.1["store"], "fileservers");
     let (_, audit) = fixture.send("GET", "/api/v1/audit", None).await;
     assert!(audit.to_string().contains("policy.restore"), "{audit}");
 

@@ -15,6 +15,7 @@ use trued_model::grant::Role;
 use trued_model::humanize::format_count;
 use trued_model::rng::Rng;
 use trued_runtime::random;
+use trued_server::stores::ExternalLfs;
 use trued_server::{ProcessConfig, database, dependencies, recovery_key, stores};
 
 #[derive(Debug, Args)]
@@ -58,9 +59,9 @@ pub async fn run(global: &GlobalArgs, args: &ConfigCommand) -> anyhow::Result<Ex
             let mut message =
                 format!("the configuration is valid; it sets {}", format_count(set_count, "key"));
             if *connect && roles != [Role::Agent] {
-                let connected = check_connectivity(&process, roles).await?;
+                let (connected, lfs) = check_connectivity(&process, roles).await?;
                 let mut results = vec![message, connected];
-                results.extend(stores::check_writable(config, roles).await?);
+                results.extend(stores::check_writable(config, roles, lfs).await?);
                 message = results.join("; ");
             }
             output::print_message(global.output, &message)?;
@@ -95,8 +96,13 @@ fn show(global: &GlobalArgs, layers: &ConfigLayers, origins: bool) -> anyhow::Re
 /// Placeholder fleet ID for Redis key names, so that no fleet reads the test key.
 const PLACEHOLDER_FLEET_ID: &str = "check";
 
-/// Connects to the database and Redis, and describes their status.
-async fn check_connectivity(process: &ProcessConfig, roles: &[Role]) -> anyhow::Result<String> {
+/// Connects to the database and Redis, and describes their status. Also returns whether the fleet
+/// needs the store at `lfs.url`.
+async fn check_connectivity(
+    process: &ProcessConfig,
+    roles: &[Role],
+) -> anyhow::Result<(String, ExternalLfs)> {
+    let mut lfs = ExternalLfs::Needed;
     let config = &process.config;
     let mut results = Vec::new();
     if config.database.url.is_empty() {
@@ -111,6 +117,7 @@ async fn check_connectivity(process: &ProcessConfig, roles: &[Role]) -> anyhow::
             recovery_key::check(&db, config).await?;
             results.push("recovery.key_file contains the fleet's key");
         }
+        lfs = stores::check_lfs_choice(&db, config, roles).await?;
         db.close().await;
     }
 
@@ -123,5 +130,5 @@ async fn check_connectivity(process: &ProcessConfig, roles: &[Role]) -> anyhow::
         })?;
         results.push("Redis accepts writes");
     }
-    Ok(results.join("; "))
+    Ok((results.join("; "), lfs))
 }

@@ -15,7 +15,7 @@
 //! DIR/recovery.key       the recovery key, unless another file is configured
 //! DIR/keys/NAME.json     credentials of each component
 //! DIR/fileservers/NAME/  storage root of each agent
-//! DIR/objects/           Git LFS objects, unless another store is configured
+//! DIR/objects/           Git LFS objects of an earlier release, until they have moved
 //! ```
 
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
@@ -28,13 +28,12 @@ use serde::{Deserialize, Serialize};
 use trued_agent::lock_exclusive;
 use trued_model::ByteSize;
 use trued_model::humanize::format_size;
-use trued_object_store::StoreUrl;
 
 use super::access;
 use crate::{ErrorKind, ServerError};
 
-/// Name of the default store for Git LFS objects.
-const OBJECTS: &str = "objects";
+/// Where releases up to 0.2.0 stored Git LFS objects.
+pub(super) const OBJECTS: &str = "objects";
 
 /// Contents of `up.json`, which `trued up` writes to its data directory so that other commands can
 /// find the API.
@@ -134,11 +133,6 @@ impl DataDirectory {
         check_format(&path)?;
         let version = path.join("version");
         if !version.exists() {
-            // Only a new fleet gets a store. An empty one in place of a store that was moved or
-            // unmounted would report every object as lost.
-            let objects = path.join(OBJECTS);
-            let created = DirBuilder::new().recursive(true).mode(0o700).create(&objects);
-            created.with_context(|| format!("creating {}", objects.display()))?;
             write_atomically(&version, &format!("{FORMAT_VERSION}\n"))?;
         }
 
@@ -169,11 +163,6 @@ impl DataDirectory {
 
     pub fn root(&self, name: &str) -> PathBuf {
         self.path.join("fileservers").join(name)
-    }
-
-    /// Location of the default store for Git LFS objects.
-    pub fn object_store(&self) -> StoreUrl {
-        StoreUrl::Directory(self.path.join(OBJECTS))
     }
 
     /// Path of the file that records the agents' ports.

@@ -18,11 +18,11 @@ use trued_runtime::shutdown::Shutdown;
 use trued_simulator::Simulator;
 
 use super::ProcessContext;
-use crate::ServerError;
 use crate::admin_storage::AgentStorage;
 use crate::dependencies::token_issuers;
 use crate::listeners::ApiListener;
 use crate::simulator::ControllerSimulator;
+use crate::{ServerError, lfs_choice};
 
 impl ProcessContext {
     /// Publishes the settings that goals and workers take from a controller.
@@ -60,6 +60,7 @@ impl ProcessContext {
         shutdown.spawn("health events", move |stop| health_events::run(admin.clone(), stop));
         self.start_shared_tasks(shutdown);
         self.receive_triggers(shutdown);
+        lfs_choice::finish_moves(&self.db, &self.trigger, shutdown);
         self.start_webhooks(shutdown, &credentials.component.name)?;
         shutdown.spawn_once(controller.run(shutdown.token()));
         let certificate = api_listener.certificate.clone();

@@ -11,7 +11,9 @@ pub const MISSING_KEY_HINT: &str = "restore the file from a copy; if there is no
 
 pub(super) fn lfs_store_down(inputs: &HealthInputs<'_>) -> Option<Problem> {
     let message = describe(inputs, "the LFS store", |errors| errors.lfs_store.as_deref())?;
-    let problem = Problem::new(message, "restore access to lfs.url; no restart is needed");
+    let hint = "restore access to lfs.url, or correct the setting and restart; `trued lfs store` \
+                shows the fleet's choice";
+    let problem = Problem::new(message, hint);
     Some(problem.impact("these components cannot transfer or back up LFS objects"))
 }
 

@@ -181,6 +181,10 @@ async fn change_repositories(checker: &mut AuditChecker) {
     )
     .await
     .unwrap();
+    let db = &checker.fixture.api.admin.db;
+    trued_db::storage::lfs::choice::choose_external(db, "/lfs").await.unwrap();
+    let payload = json!({ "store": "fileservers", "reason": REASON });
+    checker.change("PUT", "/lfs/store", "", payload).await;
     let payload = json!({ "oids": [oid], "reason": REASON });
     checker.change("POST", "/repositories/{name}/purge-lfs", "a", payload).await;
     let payload = json!({ "replication_factor": 3, "reason": REASON });
