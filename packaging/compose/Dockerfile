@@ -14,7 +14,7 @@ RUN apt-get update \
     && rm -rf /var/lib/apt/lists/* \
     && groupadd --system --gid 990 trued \
     && useradd --system --uid 990 --gid trued --home-dir /var/lib/trued --create-home trued \
-    && install -d -o trued -g trued /srv/trued/backup /srv/trued/lfs
+    && install -d -o trued -g trued /srv/trued/backup
 COPY --from=build /src/target/release/trued /usr/bin/trued
 
 # A numeric ID lets the container runtime verify that the user is not root.

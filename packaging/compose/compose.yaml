@@ -19,7 +19,6 @@ x-settings: &settings
   TRUED_DATABASE__URL: postgres://trued:${POSTGRES_PASSWORD:?see packaging/README.md}@postgres:5432/trued
   TRUED_REDIS__URL: redis://:${REDIS_PASSWORD:?see packaging/README.md}@redis:6379
   TRUED_BACKUP__URL: /srv/trued/backup
-  TRUED_LFS__URL: /srv/trued/lfs
   TRUED_ROUTER__URL: http://127.0.0.1:7070
   TRUED_SSH__URL: ssh://git@127.0.0.1:7022
 
@@ -70,7 +69,7 @@ services:
       TRUED_TOKEN: ${ADMIN_TOKEN:-}
       TRUED_RECOVERY__KEY_FILE: /var/lib/trued/recovery.key
     ports: ["127.0.0.1:7080:8080"]
-    volumes: ["controller:/var/lib/trued", "lfs:/srv/trued/lfs"]
+    volumes: ["controller:/var/lib/trued"]
     depends_on:
       postgres: {condition: service_healthy}
       redis: {condition: service_started}
@@ -85,7 +84,7 @@ services:
       TRUED_JOIN_TOKEN: ${WORKER_TOKEN:-}
       TRUED_RECOVERY__KEY_FILE: /var/lib/trued/recovery.key
       TRUED_TELEMETRY__METRICS_LISTEN: 0.0.0.0:7099
-    volumes: ["worker:/var/lib/trued", "backup:/srv/trued/backup", "lfs:/srv/trued/lfs"]
+    volumes: ["worker:/var/lib/trued", "backup:/srv/trued/backup"]
 
   router:
     <<: *trued
@@ -99,7 +98,7 @@ services:
       TRUED_TELEMETRY__METRICS_LISTEN: 0.0.0.0:7099
       TRUED_SSH__LISTEN: 0.0.0.0:7022
     ports: ["127.0.0.1:7070:7070", "127.0.0.1:7022:7022"]
-    volumes: ["router:/var/lib/trued", "lfs:/srv/trued/lfs"]
+    volumes: ["router:/var/lib/trued"]
 
   fs-1:
     <<: *agent
@@ -134,4 +133,3 @@ volumes:
   fs-2:
   fs-3:
   backup:
-  lfs:
