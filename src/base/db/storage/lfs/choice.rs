@@ -103,8 +103,8 @@ pub async fn choose_external(db: &Database, url: &str) -> Result<()> {
     Ok(())
 }
 
-/// Changes the choice, and makes the comparison of every repository due. Returns `false` and changes
-/// nothing if the choice is no longer `old`, or if `new` would abandon objects on the fileservers.
+/// Changes the choice, and makes the comparison of every repository due. Returns `false` instead if
+/// the choice is no longer `old`, or if `new` would abandon objects on the fileservers.
 pub async fn replace(db: &dyn Transactional, old: &StoreChoice, new: &StoreChoice) -> Result<bool> {
     let mut tx = Tx::begin(db).await?;
     if lock(&mut tx).await? != *old {
