@@ -7,6 +7,7 @@ pub mod backlog;
 pub mod convergence;
 pub mod keyed;
 pub mod lag;
+pub mod lfs_gaps;
 pub mod replicas;
 pub mod rows;
 pub mod tally;

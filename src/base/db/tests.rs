@@ -41,6 +41,8 @@ mod inventory;
 mod join_tokens;
 mod key_rotation;
 mod lfs;
+mod lfs_accounting;
+mod lfs_choice;
 mod migrating;
 mod misdated;
 mod operator_actions;

@@ -202,9 +202,12 @@ pub struct MaintenanceLeaseResponse {
     pub ok: bool,
     /// Number of repositories with a replica on these fileservers.
     pub repositories: i64,
-    /// Number of those that would lose their write quorum.
+    /// Number of those that would lose their write quorum, or a quorum of an LFS object's copies.
     pub below_quorum: i64,
-    /// Number of those that would lose it if one more of their fileservers stopped.
+    /// Number of those that would lose only the latter.
+    #[serde(default)]
+    pub lacking_lfs: i64,
+    /// Number of repositories that would lose either if one more of their fileservers stopped.
     pub at_risk: i64,
     /// Fileservers covered by other maintenance leases.
     pub stopped_by_others: Vec<String>,
@@ -214,7 +217,7 @@ pub struct MaintenanceLeaseResponse {
     /// The leases of those fileservers.
     #[serde(default)]
     pub taken_by: Vec<MaintenanceLease>,
-    /// One repository that would lose its write quorum; null if none would.
+    /// One repository that would lose a quorum; null if none would.
     #[serde(default)]
     pub example: Option<String>,
     /// Fileservers of the fleet that are not online.

@@ -259,6 +259,9 @@ pub struct ReplicaDetails {
     /// Size of its base, which its fileserver stores once for all forks; absent if it has none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shared_bytes: Option<ByteSize>,
+    /// Number of the repository's LFS objects that it lacks; absent if it lacks none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub missing_lfs_objects: Option<i64>,
 }
 
 const HEALTHY: &str = "healthy";

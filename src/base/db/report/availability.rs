@@ -9,6 +9,7 @@ use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::simulation::{AffectedRepositories, MAX_LISTED_SUBJECTS};
 
 use crate::engine::values::Ids;
+use crate::report::lfs_gaps;
 use crate::report::rows::{RepositoryCounts, RepositoryGroup};
 use crate::{Database, Result};
 
@@ -63,7 +64,7 @@ pub async fn confining_rules(db: &Database, goal: &str) -> Result<Vec<String>> {
 /// Returns whether [`count`] reads fewer than `limit` index entries. Reads at most `limit` entries
 /// of each index itself.
 pub async fn is_cheap_to_count(db: &Database, limit: i64) -> Result<bool> {
-    // One term for each source of `impaired_repositories`.
+    // One term for each source of `impaired_repositories`, and one for `lfs_gaps`.
     let entries: i64 = db
         .read(
             r"/* report::availability::is_cheap_to_count */
@@ -91,6 +92,8 @@ pub async fn is_cheap_to_count(db: &Database, limit: i64) -> Result<bool> {
                                    LIMIT $1) AS s)
                        + (SELECT count(*)
                             FROM (SELECT 1 AS n FROM replicas_ahead LIMIT $1) AS s)
+                       + (SELECT count(*)
+                            FROM (SELECT 1 AS n FROM lfs_missing_copies LIMIT $1) AS s)
                        + (SELECT count(*)
                             FROM (SELECT 1 AS n
                                     FROM pushes
@@ -166,7 +169,8 @@ pub async fn count(db: &Database) -> Result<RepositoryCounts> {
         .fetch_all()
         .await?;
 
-    let mut counts = RepositoryCounts { counted_at, ..RepositoryCounts::default() };
+    let lfs = lfs_gaps::risks(db).await?;
+    let mut counts = RepositoryCounts { counted_at, lfs, ..RepositoryCounts::default() };
     for row in rows {
         match row.availability {
             Availability::Healthy => {}

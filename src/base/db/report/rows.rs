@@ -304,6 +304,27 @@ pub struct RepositoryCounts {
     /// The unavailable repositories that have no intact replica, even on an offline fileserver.
     #[serde(default)]
     pub no_replica: RepositoryGroup,
+    /// Repositories of any availability that lack copies of LFS objects. Absent if there are none.
+    #[serde(default, skip_serializing_if = "LfsRisks::is_empty")]
+    pub lfs: LfsRisks,
+}
+
+/// Repositories by the reachable copies of their worst LFS object. An object counts only if a
+/// reachable replica lacks it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct LfsRisks {
+    /// No copy is reachable.
+    pub unavailable: RepositoryGroup,
+    /// One copy is reachable, and the replication factor is higher.
+    pub last_copy: RepositoryGroup,
+    /// Several copies are reachable, but too few even if the awaited fileservers return.
+    pub under_replicated: RepositoryGroup,
+}
+
+impl LfsRisks {
+    pub fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
 }
 
 impl RepositoryCounts {

@@ -41,11 +41,13 @@ pub struct Requester<'a> {
 pub struct StopImpact {
     /// Number of repositories with a replica on them.
     pub repositories: i64,
-    /// Number of those that would lose their write quorum.
+    /// Number of those that would lose their write quorum, or a quorum of an LFS object's copies.
     pub below_quorum: i64,
-    /// Number of those that would lose it if one more replica stopped.
+    /// Number of those that would lose only the latter.
+    pub lacking_lfs: i64,
+    /// Number of repositories that would lose either if one more replica stopped.
     pub at_quorum: i64,
-    /// Name of one repository that would lose its write quorum.
+    /// Name of one repository that would lose a quorum.
     pub example: Option<String>,
     /// Other fileservers that have a maintenance lease.
     pub reserved: Vec<FileserverId>,
@@ -82,7 +84,7 @@ pub async fn request(
         counts = count_affected(&mut tx, &targets, &stopped(&reserved)).await?;
     }
 
-    let Affected { repositories, below_quorum, at_quorum, example } = counts;
+    let Affected { repositories, below_quorum, lacking_lfs, at_quorum, example } = counts;
     let mut until = None;
     if below_quorum == 0 && taken.is_empty() && !ttl.is_zero() {
         for id in ids {
@@ -90,7 +92,16 @@ pub async fn request(
         }
         tx.commit().await?;
     }
-    Ok(StopImpact { repositories, below_quorum, at_quorum, example, reserved, taken, until })
+    Ok(StopImpact {
+        repositories,
+        below_quorum,
+        lacking_lfs,
+        at_quorum,
+        example,
+        reserved,
+        taken,
+        until,
+    })
 }
 
 /// Extends the unexpired leases of `holder` without a check, because its fileservers may have
@@ -185,34 +196,58 @@ async fn other_leases(
 struct Affected {
     repositories: i64,
     below_quorum: i64,
+    lacking_lfs: i64,
     at_quorum: i64,
     example: Option<String>,
 }
 
 /// Counts the repositories on `requested`, and their quorums without the `stopped` fileservers.
+/// Each LFS object needs a quorum too, of the healthy replicas that have it.
 async fn count_affected(tx: &mut Tx, requested: &Ids, stopped: &Ids) -> Result<Affected> {
     let sql = r"/* maintenance_leases::count_affected */
+        WITH remaining AS (
+          SELECT id
+            FROM fileservers
+           WHERE health = 'online' AND empty_since IS NULL AND id {NOT IN $2}
+        ),
+        by_object AS (
+          SELECT g.repository_id, count(*) AS gaps
+            FROM lfs_gaps g
+           WHERE g.fileserver_id + 0 IN (SELECT id FROM remaining)
+             AND (SELECT o.in_sync
+                    FROM replicas o
+                   WHERE o.repository_id = g.repository_id AND o.fileserver_id = g.fileserver_id)
+           GROUP BY g.repository_id, g.oid
+        ),
+        looked AS MATERIALIZED (
+          SELECT p.name,
+                 p.voter_count / 2 + 1 AS quorum,
+                 (SELECT count(*)
+                    FROM replicas o
+                    JOIN fileservers g ON g.id = o.fileserver_id
+                   WHERE o.repository_id = p.id
+                     AND o.state IN ('live', 'leaving')
+                     AND o.in_sync
+                     AND g.health = 'online'
+                     AND g.empty_since IS NULL
+                     AND g.id {NOT IN $2}) AS healthy,
+                 COALESCE(worst.gaps, 0) AS gaps
+            FROM repositories p
+            LEFT JOIN (SELECT repository_id, max(gaps) AS gaps
+                         FROM by_object
+                        GROUP BY repository_id) AS worst ON worst.repository_id = p.id
+           WHERE p.removed_at IS NULL
+             AND p.id IN (SELECT repository_id
+                            FROM replicas
+                           WHERE fileserver_id {IN $1}
+                             AND state IN ('live', 'leaving'))
+        )
         SELECT count(*) AS repositories,
-               COALESCE(sum(CASE WHEN healthy < quorum THEN 1 ELSE 0 END), 0) AS below_quorum,
-               COALESCE(sum(CASE WHEN healthy = quorum THEN 1 ELSE 0 END), 0) AS at_quorum,
-               min(CASE WHEN healthy < quorum THEN name END) AS example
-          FROM (SELECT p.name,
-                       p.voter_count / 2 + 1 AS quorum,
-                       (SELECT count(*)
-                          FROM replicas o
-                          JOIN fileservers g ON g.id = o.fileserver_id
-                         WHERE o.repository_id = p.id
-                           AND o.state IN ('live', 'leaving')
-                           AND o.in_sync
-                           AND g.health = 'online'
-                           AND g.empty_since IS NULL
-                           AND g.id {NOT IN $2}) AS healthy
-                  FROM repositories p
-                 WHERE p.removed_at IS NULL
-                   AND p.id IN (SELECT repository_id
-                                  FROM replicas
-                                 WHERE fileserver_id {IN $1}
-                                   AND state IN ('live', 'leaving'))) AS looked";
+               count(*) FILTER (WHERE healthy - gaps < quorum) AS below_quorum,
+               count(*) FILTER (WHERE healthy - gaps < quorum AND healthy >= quorum) AS lacking_lfs,
+               count(*) FILTER (WHERE healthy - gaps = quorum) AS at_quorum,
+               min(CASE WHEN healthy - gaps < quorum THEN name END) AS example
+          FROM looked";
     tx.query(sql).bind(requested).bind(stopped).fetch_one().await
 }
 

@@ -208,6 +208,7 @@ async fn replica_details(
 ) -> Result<Vec<ReplicaDetails>, AdminError> {
     let fleet = fileservers_by_id(admin).await?;
     let scrub_times = scrubs::last_scrub_times(&admin.db, id).await?;
+    let lfs_gaps = trued_db::report::lfs_gaps::by_replica(&admin.db, id).await?;
     let mut replicas: Vec<_> = repositories::replicas_of(&admin.db, &[id])
         .await?
         .into_iter()
@@ -227,6 +228,7 @@ async fn replica_details(
                 scrub_pending: scrubbed_at == Some(scrubs::REQUESTED),
                 corruption: replica.corruption,
                 shared_bytes: replica.base.map(|base| base.bytes),
+                missing_lfs_objects: lfs_gaps.get(&server.id).copied(),
             })
         })
         .collect();

@@ -90,6 +90,7 @@ pub async fn request(
         ok: outcome.below_quorum == 0 && outcome.taken.is_empty(),
         repositories: outcome.repositories,
         below_quorum: outcome.below_quorum,
+        lacking_lfs: outcome.lacking_lfs,
         at_risk: outcome.at_quorum,
         stopped_by_others: outcome.reserved.into_iter().filter_map(name_of).collect(),
         taken: outcome.taken.into_iter().filter_map(name_of).collect(),

@@ -238,12 +238,20 @@ fn run_check(code: HealthCode, inputs: &HealthInputs<'_>) -> Option<Problem> {
         HealthCode::DatabaseDown => service::database_down(inputs),
         HealthCode::RoutersDown => service::routers_down(inputs),
         HealthCode::ComponentDown => service::component_down(inputs),
-        HealthCode::RepositoryUnavailable => repositories::unavailable(inputs),
+        HealthCode::RepositoryUnavailable => Problem::of_all([
+            repositories::unavailable(inputs),
+            repositories::lfs_unavailable(inputs),
+        ]),
         HealthCode::RepositoryReadOnly => repositories::read_only(inputs),
-        HealthCode::RepositoryDegraded => repositories::degraded(inputs),
+        HealthCode::RepositoryDegraded => {
+            Problem::of_all([repositories::degraded(inputs), repositories::lfs_degraded(inputs)])
+        }
         HealthCode::KeysOutdated => fileservers::keys_outdated(inputs),
         HealthCode::NoReplica => repositories::no_replica(inputs),
-        HealthCode::LastReplica => repositories::last_replica(inputs),
+        HealthCode::LastReplica => Problem::of_all([
+            repositories::last_replica(inputs),
+            repositories::lfs_last_copy(inputs),
+        ]),
         HealthCode::LfsLost => repositories::lfs_lost(inputs),
         HealthCode::FileserverEmpty => fileservers::fileserver_empty(inputs),
         HealthCode::DiskFull => disks::full(inputs),

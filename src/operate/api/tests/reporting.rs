@@ -409,6 +409,8 @@ async fn builtin_goals_of_unconfigured_features_are_off() {
     for mut fixture in fixtures().await {
         fixture.install(&[]).await;
         let admin = &fixture.api.admin;
+        let turn_off_lfs = "UPDATE fleet_settings SET lfs_store = NULL";
+        trued_db::testing::query(&admin.db, turn_off_lfs).execute().await.unwrap();
         let features = ["backups-", "lfs-", "events-", "mirrors-", "zones-"];
         for (name, goal) in &admin.definitions.current().goals {
             let (sender, _receiver) = tokio::sync::mpsc::channel(1);

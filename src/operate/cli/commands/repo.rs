@@ -352,9 +352,18 @@ pub fn render(repository: &RepositoryDetails) -> String {
     if let Some(reason) = &repository.push_wait_reason {
         let _ = writeln!(text, "pushes are blocked: {reason}");
     }
+    text.extend(format_lfs_gaps(repository).map(|line| line + "\n"));
 
     let _ = write!(text, "\n{}", replica_table(repository, now));
     text + &quarantine_table(&repository.quarantined, now)
+}
+
+/// Returns a line for each replica that lacks LFS objects.
+pub(super) fn format_lfs_gaps(repository: &RepositoryDetails) -> impl Iterator<Item = String> {
+    repository.replicas.iter().filter_map(|replica| {
+        let missing = format_count(replica.missing_lfs_objects?, "LFS object");
+        Some(format!("{} lacks {missing}", replica.fileserver))
+    })
 }
 
 fn replica_table(repository: &RepositoryDetails, now: Timestamp) -> String {
@@ -527,5 +536,22 @@ mod tests {
         let rows = text.lines().filter(|line| line.trim_start().starts_with("fs-"));
         let health: Vec<_> = rows.filter_map(|row| row.split_whitespace().nth(3)).collect();
         assert_eq!(health, ["offline", "healthy"], "{text}");
+    }
+
+    #[test]
+    fn replica_that_lacks_lfs_objects_is_named() {
+        let replica = |name: &str, missing: Option<i64>| {
+            json!({
+                "fileserver": name, "rack": "r", "missing_lfs_objects": missing, "path": "p",
+                "state": "live", "in_sync": true, "scrub_pending": false,
+            })
+        };
+        let repository = json!({
+            "id": 1, "name": "a", "labels": {}, "replication_factor": 2, "voter_count": 2,
+            "version": 1, "replicas": [replica("fs-1", None), replica("fs-2", Some(3))],
+        });
+        let text = super::render(&serde_json::from_value(repository).unwrap());
+        let lines: Vec<_> = text.lines().filter(|line| line.contains("LFS")).collect();
+        assert_eq!(lines, ["fs-2 lacks 3 LFS objects"]);
     }
 }

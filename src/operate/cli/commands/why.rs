@@ -121,6 +121,9 @@ fn write_repository_problems(text: &mut String, entry: &RepositoryDetails) {
             let _ = writeln!(text, "  {} is offline", replica.fileserver);
         }
     }
+    for line in super::repo::format_lfs_gaps(entry) {
+        let _ = writeln!(text, "  {line}");
+    }
 }
 
 fn write_state(text: &mut String, report: &SubjectReport) {

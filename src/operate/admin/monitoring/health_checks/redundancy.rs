@@ -134,7 +134,7 @@ mod tests {
     use super::*;
     use trued_api_types::GoalForecast;
     use trued_db::report::GoalBacklog;
-    use trued_db::report::rows::RepositoryCounts;
+    use trued_db::report::rows::{LfsRisks, RepositoryCounts};
     use trued_model::fleet::Health;
 
     #[test]
@@ -177,6 +177,29 @@ mod tests {
         let mixed = RepositoryCounts { read_only, ..counts.clone() };
         let impact = outage_impact(&HealthInputs { repositories: Some(&mixed), ..current });
         assert_eq!(impact.unwrap(), format!("4 read-only or unavailable; {writable}"));
+    }
+
+    #[test]
+    fn missing_lfs_copies_raise_the_codes_of_replicas() {
+        let none = BacklogCounts::default();
+        let group = |name: &str| RepositoryGroup { count: 1, examples: vec![name.into()] };
+        let lfs = LfsRisks {
+            unavailable: group("a"),
+            last_copy: group("b"),
+            under_replicated: group("c"),
+        };
+        let counts = RepositoryCounts { lfs, last_replica: group("d"), ..Default::default() };
+        let inputs = HealthInputs { repositories: Some(&counts), ..facts(&[], &none, &[]) };
+        let details = report(&inputs).details;
+        for (code, message, hint) in [
+            ("REPOSITORY_UNAVAILABLE", "LFS objects without a reachable copy", "trued why a"),
+            ("LAST_REPLICA", "replica left; 1 repository has LFS objects with only", "trued why d"),
+            ("REPOSITORY_DEGRADED", "LFS objects with too few copies", "trued why c"),
+        ] {
+            let raised = details.iter().find(|raised| raised.code == code).unwrap();
+            assert!(raised.message.contains(message), "{raised:?}");
+            assert_eq!(raised.hint, hint);
+        }
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Health checks for repositories whose data is at risk or disagrees with the database.
 //!
-//! Redundancy and availability come from the view `impaired_repositories`, never from a goal: the
-//! edit that stops a goal from healing would also silence its warning.
+//! Redundancy and availability come from the views `impaired_repositories` and `lfs_gaps`, never
+//! from a goal: the edit that stops a goal from healing would also silence its warning.
 
 use super::redundancy::{format_examples, restoration};
 use super::{HealthInputs, Problem, goal_raising, summarize_names};
@@ -56,6 +56,23 @@ pub(super) fn last_replica(inputs: &HealthInputs<'_>) -> Option<Problem> {
 /// Promises no repair that is not queued, because that depends on goals that can be edited.
 fn repairs(inputs: &HealthInputs<'_>) -> String {
     restoration(inputs).unwrap_or_else(|| "no repair is queued".to_owned())
+}
+
+pub(super) fn lfs_unavailable(inputs: &HealthInputs<'_>) -> Option<Problem> {
+    let group = &inputs.repositories?.lfs.unavailable;
+    let problem = check_group(group, "LFS objects without a reachable copy")?;
+    Some(problem.impact(format!("some LFS downloads fail for {}", format_examples(group))))
+}
+
+pub(super) fn lfs_last_copy(inputs: &HealthInputs<'_>) -> Option<Problem> {
+    let group = &inputs.repositories?.lfs.last_copy;
+    let problem = check_group(group, "LFS objects with only one reachable copy")?;
+    let examples = format_examples(group);
+    Some(problem.impact(format!("one more failure could lose LFS objects of {examples}")))
+}
+
+pub(super) fn lfs_degraded(inputs: &HealthInputs<'_>) -> Option<Problem> {
+    check_group(&inputs.repositories?.lfs.under_replicated, "LFS objects with too few copies")
 }
 
 pub(super) fn lfs_lost(inputs: &HealthInputs<'_>) -> Option<Problem> {

@@ -119,6 +119,10 @@ pub(super) fn format_stop_check(
             response.stopped_by_others.join(", ")
         );
     }
+    if response.lacking_lfs > 0 {
+        let lacking = counted(response.lacking_lfs, "repository");
+        let _ = write!(text, "; the other replicas of {lacking} lack LFS objects");
+    }
     if let Some(example) = &response.example {
         let _ = write!(text, "; blocked by repository {example}");
         if !response.down.is_empty() {
@@ -155,6 +159,8 @@ mod tests {
             ..MaintenanceLeaseResponse::default()
         };
         assert!(check(&response).ends_with("; blocked by repository a/b; down: fs-2"));
+        response.lacking_lfs = 1;
+        assert!(check(&response).contains("the other replicas of 1 repository lack LFS objects"));
 
         response.taken.push("fs-1".to_owned());
         response.taken_by.push(MaintenanceLease {
