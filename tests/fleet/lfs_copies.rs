@@ -7,6 +7,8 @@ use super::corruption::{REPLICATION_FACTOR, flip_bit, list_dir};
 use super::faults::index;
 use super::model::{LfsObject, Model, Repository};
 use std::path::{Path, PathBuf};
+use trued_testkit::engine::execute;
+use trued_testkit::rng::TestRng;
 use trued_testkit::up::ReplicaInfo;
 use trued_testkit::{secs, wait_until};
 
@@ -105,6 +107,16 @@ pub fn survive_loss_of(
     others.retain(|directory| !directory.starts_with(root));
     let objects = replicated_objects(model, repository);
     objects.iter().all(|object| others.iter().any(|at| is_intact(at, object)))
+}
+
+/// Does each kind of damage once, and requests a scrub. A scrub that is merely due waits for all
+/// other work on its repository, and so would prolong the recovery.
+pub fn damage_before_storm(fleet: &ChaosFleet, model: &Model, seed: u64) {
+    let mut rng = TestRng::new(seed);
+    for kind in Damage::ALL {
+        damage(fleet, model, kind, rng.below(1 << 40));
+    }
+    execute(&fleet.database_url(), "UPDATE lfs_objects SET checked_at = 0".to_owned());
 }
 
 /// Damages one copy in any repository. Returns false if nothing was done.

@@ -74,7 +74,7 @@ type Tuning = &'static [(&'static str, &'static str)];
 /// Finds the flipped bits that no client reads. Reverted after each recovery.
 const QUICK_SCRUBS: Tuning = &[
     ("goals.replicas-scrubbed.param.age", "30s"),
-    ("goals.lfs-objects-scrubbed.param.age", "20s"),
+    ("goals.lfs-objects-scrubbed.param.age", "30s"),
 ];
 /// Makes repacks and excess replica removal frequent enough to overlap with faults.
 /// Reverted afterwards so that the fleet can become idle.
@@ -262,6 +262,7 @@ fn run(
         rounds::silent_fault(fleet, &mut clients[0], silent);
         tune(fleet, model, QUICK_MAINTENANCE, true);
         tune(fleet, model, QUICK_SCRUBS, true);
+        lfs_copies::damage_before_storm(fleet, model, seed + round);
         let agenda = Agenda::new(storm);
         std::thread::scope(|scope| {
             rounds::with_users(model, &mut clients, &agenda, || {

@@ -6,7 +6,7 @@ use super::components::{CONTROLLERS, ChaosFleet};
 use super::convergence::{self, RECOVERY_TIMEOUT};
 use super::corruption;
 use super::faults::{FaultInjector, FaultKind, FaultSchedule};
-use super::lfs_copies::{self, Damage, LfsStore};
+use super::lfs_copies::{self, LfsStore};
 use super::model::Model;
 use super::operations::{AUDITS, Agenda, Audit, creation, lifecycle, reads, writes};
 use super::promises::{MAX_UNREPORTED, Promise};
@@ -125,12 +125,6 @@ pub fn storm(
     for turn in (0..).take_while(|_| started.elapsed() < duration) {
         let step = schedule.next();
         let next = Instant::now() + step.delay;
-        // A scrub then finds the damage during the storm, which keeps the recovery short.
-        if turn == 0 {
-            for (damage, random) in Damage::ALL.into_iter().zip([step.target, step.target >> 3]) {
-                lfs_copies::damage(fleet, model, damage, random);
-            }
-        }
         corruption::check_replicas(fleet, model, turn);
         while Instant::now() < next {
             std::thread::sleep(Duration::from_millis(100));
