@@ -18,8 +18,10 @@ SELECT id AS repository_id, lfs_verified_at, lfs_verified_at AS progress, 30 AS 
                             FROM fleet_status
                            WHERE lfs_suspect_since IS NOT NULL)
    AND removed_at IS NULL
- UNION
-SELECT p.id, p.lfs_verified_at, p.lfs_verified_at, 30, 'comparison of LFS objects due'
-  FROM leftover_copies c
-  JOIN repositories p ON p.id = c.repository_id
- WHERE c.kind = 'untracked' AND c.online AND p.lfs_verified_at < c.since;
+ UNION ALL
+SELECT id, lfs_verified_at, lfs_verified_at, 30, 'a fileserver has returned with an old replica'
+  FROM repositories p
+  JOIN (SELECT repository_id, max(since) AS since FROM leftover_copies
+         WHERE kind = 'untracked' AND online GROUP BY repository_id) AS c ON c.repository_id = p.id
+ WHERE lfs_verified_at < c.since AND lfs_verified_at + 0 >= :now - :age
+   AND lfs_verified_at + 0 >= (SELECT lfs_suspect_since FROM fleet_status);

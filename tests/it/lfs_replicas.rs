@@ -130,7 +130,7 @@ impl Fixture {
     }
 
     fn states(&self) -> String {
-        self.up.run_ok(&["sql", "SELECT oid || ' ' || state AS object FROM lfs_details", "--json"])
+        self.up.json(&["sql", "SELECT oid || ' ' || state AS object FROM lfs_details"]).to_string()
     }
 
     fn signal(&mut self, fileserver: &str, signal: Signal) {
@@ -141,7 +141,7 @@ impl Fixture {
 
 #[test]
 fn rotten_and_deleted_lfs_copies_are_never_served_and_return_unaided() {
-    let Some(fleet) = Fixture::start("3") else { return };
+    let Some(mut fleet) = Fixture::start("3") else { return };
     let large = large();
     let copies = fleet.copies("site", &large);
     assert_eq!(fleet.on_disks(&large).len(), 3);
@@ -161,6 +161,15 @@ fn rotten_and_deleted_lfs_copies_are_never_served_and_return_unaided() {
     fs::write(&fleet.copies("site", SMALL)[0], "Small").unwrap();
     fleet.wait_for_copies("site", &large);
     fleet.wait_for_copies("site", SMALL);
+
+    // Nor is a deletion missed while the agent is stopped.
+    let counts = fleet.root(&fleet.up.replicas("site")[0].fileserver).join("lfs-counts.json");
+    fleet.wait("the agent has counted", || fs::read_to_string(&counts).unwrap().ends_with(":2}"));
+    fleet.up.process().signal("TERM");
+    fleet.up.process().wait_for_exit(secs(30));
+    fs::remove_file(&copies[0]).unwrap();
+    fleet.up.launch();
+    fleet.wait_for_copies("site", &large);
 
     // A fileserver loses all that it stores.
     let root = fleet.root(&fleet.up.replicas("site")[1].fileserver);
@@ -195,13 +204,17 @@ fn an_evacuation_hands_over_the_last_intact_lfs_copy_and_a_purge_reaches_the_qua
     // The fork's three copies stay.
     assert_eq!(fleet.on_disks(SMALL).len(), 7);
     fleet.run(&format!("repo purge-lfs site {} --reason leak --yes", oid(SMALL)));
-    fleet.wait("the purge is complete", || fleet.states().contains(" purged"));
     assert_eq!(fleet.on_disks(SMALL), fleet.copies("fork", SMALL));
 
+    // The quarantine now has the last intact copy.
+    for path in &copies {
+        rot(path, 10);
+    }
     fleet.up.policy().set_goal("quarantine-purged", &["param.age=1ms"]);
     fleet.wait("the quarantine is purged", || {
         files(&fleet.root(&leaving).join("lfs"), "").is_empty()
     });
+    copies.iter().for_each(|path| assert_content(path, &large));
 }
 
 #[test]
@@ -214,7 +227,8 @@ fn a_fileserver_that_hung_during_lfs_uploads_and_a_purge_catches_up() {
     fleet.assert_clones("site");
     assert_eq!(fleet.on_disks(b"later").len(), 2);
 
-    fleet.run(&format!("repo purge-lfs site {} --reason leak --yes", oid(SMALL)));
+    let purge = format!("repo purge-lfs site {} --reason leak --yes --timeout 2s", oid(SMALL));
+    assert_eq!(fleet.up.run(&purge.split(' ').collect::<Vec<_>>()).status.code(), Some(6));
     fleet.wait("the others delete the object", || fleet.on_disks(SMALL).len() == 1);
     assert!(fleet.states().contains(" purging"), "one copy remains");
     assert_eq!(fleet.transfer(SMALL, None, "").0, 404);
@@ -294,14 +308,15 @@ fn replicated_lfs_objects_outlast_the_database_and_return_from_a_backup() {
     // No backup and no commit knows this one.
     fleet.run("exception pause backups-current --for 1h --reason test");
     assert_eq!(fleet.transfer(b"fresh", Some(b"fresh".to_vec()), "").0, 200);
-    fleet.up.process().kill();
+    fleet.up.process().signal("TERM");
+    fleet.up.process().wait_for_exit(secs(30));
     for suffix in [".db", ".db-wal", ".db-shm"] {
         let _ = fs::remove_file(fleet.up.data().join(format!("trued{suffix}")));
     }
     fleet.up.launch();
     fleet.wait("the object is recorded again", || {
         let sql = "SELECT oid FROM lfs_details WHERE state = 'intact' AND replicated";
-        output_text(&fleet.up.run(&["sql", sql, "--json"])).contains(&oid(b"fresh"))
+        output_text(&fleet.up.run(&["sql", sql, "--output", "json"])).contains(&oid(b"fresh"))
     });
     fleet.assert_clones("site");
 }

@@ -27,7 +27,7 @@ use trued_rpc::CallControl;
 /// Records that one statement reads.
 const PAGE_ROWS: i64 = 10_000;
 /// Records that one transaction writes. Pushes to the repository wait for it.
-const ROWS_PER_TRANSACTION: usize = 200;
+pub(super) const ROWS_PER_TRANSACTION: usize = 200;
 /// An attempt skips this many unreadable objects before it concludes that the store is down.
 const MAX_STORE_ERRORS: usize = 10;
 
@@ -86,10 +86,9 @@ impl<'a> RepositoryLfs<'a> {
     ) -> Result<LfsListing, StepOutcome> {
         let purged = backup.purge_lfs(self.oids(LfsState::is_purged)).await?;
         let listing = backup.lfs().list().await?;
-        let is_replicated = matches!(
-            choice::read(self.db()).await?,
-            StoreChoice::Fileservers { .. } | StoreChoice::Moving { .. }
-        );
+        // During a move, the former store may be the only one that has them.
+        let is_replicated =
+            matches!(choice::read(self.db()).await?, StoreChoice::Fileservers { .. });
         self.record_unknown(&listing.sizes, &purged, is_replicated).await?;
         Ok(listing)
     }
@@ -268,7 +267,7 @@ impl From<LfsError> for StepOutcome {
     fn from(error: LfsError) -> Self {
         match error {
             LfsError::Off => Self::Stale(error.to_string()),
-            // The heartbeat reports a worker with the wrong store, and another may have the right one.
+            // The heartbeat reports a wrong store, and another worker may have the right one.
             LfsError::WrongStore(_) | LfsError::Refused(_) => Self::Unavailable(error.to_string()),
             LfsError::Database(error) => error.into(),
             LfsError::Purged | LfsError::Store(_) => Self::failed(error.to_string()),

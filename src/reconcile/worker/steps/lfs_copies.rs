@@ -10,18 +10,16 @@ use std::collections::BTreeSet;
 use futures::future::try_join_all;
 use trued_db::storage::lfs::{self, LfsRecord, copies};
 use trued_model::ByteSize;
+use trued_model::goal::GoalEvent;
 use trued_model::id::FileserverId;
 use trued_model::lfs::{LfsOid, LfsState};
 use trued_model::wire::lfs::CopyState;
 
-use super::lfs::{RepositoryLfs, parse_oid};
+use super::lfs::{ROWS_PER_TRANSACTION, RepositoryLfs, parse_oid};
 use super::{ReplicaContext, StepContext};
 use crate::outcome::StepOutcome;
 use crate::snapshot::RepositorySnapshot;
 use holders::{Agents, Holders, Role};
-
-/// Records that one transaction writes. Pushes to the repository wait for it.
-const ROWS_PER_TRANSACTION: usize = 200;
 
 /// Makes a comparison due, because a replica may have lost objects together with its refs.
 pub(super) async fn request_comparison(
@@ -30,6 +28,20 @@ pub(super) async fn request_comparison(
 ) -> Result<(), StepOutcome> {
     if ctx.has_lfs_copies(snapshot) {
         lfs::request_comparison(&ctx.worker.database, ctx.repository).await?;
+        ctx.worker.trigger.raise(GoalEvent::LfsChanged);
+    }
+    Ok(())
+}
+
+/// Records the objects that the replicas lack, so that health and `ok-to-stop` do not count on a
+/// rebuilt one before a repair has filled it.
+pub(super) async fn record_gaps(
+    ctx: &ReplicaContext<'_>,
+    snapshot: &RepositorySnapshot,
+) -> Result<(), StepOutcome> {
+    if ctx.has_lfs_copies(snapshot) {
+        let mut lfs = RepositoryLfs::load(ctx.worker, ctx.repository, ctx.control).await?;
+        Survey::take(ctx.step_context(), &mut lfs).await?.record_gaps().await?;
     }
     Ok(())
 }
@@ -50,6 +62,10 @@ pub(super) async fn fill_destination(
     survey.apply_purges().await;
     let bytes = survey.fill(&[ctx.destination_id()], None).await?;
     survey.require_usable(ctx.destination_id())?;
+    // After a disaster with one survivor, the new replica is the first that can vouch for these.
+    if survey.has_unrecorded() {
+        request_comparison(ctx, snapshot).await?;
+    }
     Ok(bytes)
 }
 
@@ -57,7 +73,7 @@ pub(super) async fn fill_destination(
 /// get those that are missing or rotten. Returns the others that then have them all.
 ///
 /// # Errors
-/// Fails if those are fewer than `needed`.
+/// Fails if those are fewer than `needed`, unless the destination has no object.
 pub(super) async fn hand_over(
     ctx: &ReplicaContext<'_>,
     snapshot: &RepositorySnapshot,
@@ -74,8 +90,13 @@ pub(super) async fn hand_over(
     survey.set_background(ctx.is_background());
     survey.require_usable(leaving)?;
     let held = survey.held_by(leaving);
+    if held.is_empty() {
+        return Ok(others);
+    }
     survey.check(&others, &held).await;
     survey.fill(&others, Some(&held)).await?;
+    // A copy that could not be checked is unknown, and not rotten.
+    survey.require_usable(leaving)?;
 
     // Copying has shown which of the leaving copies are rotten. Those block nothing.
     let held = survey.held_by(leaving);

@@ -171,8 +171,8 @@ async fn check_redundancy(ctx: &ReplicaContext<'_>) -> Result<Evidence, StepOutc
     let keeps_lfs_objects =
         live.as_ref().is_some_and(|live| live.replica(ctx.destination_id()).is_some());
     if let Some(live) = live.filter(|_| !keeps_lfs_objects) {
-        let needed = confirmed.len().min(live.repository.replication_factor as usize);
-        confirmed = lfs_copies::hand_over(ctx, &live, confirmed, needed).await?;
+        let factor = live.repository.replication_factor as usize;
+        confirmed = lfs_copies::hand_over(ctx, &live, confirmed, factor).await?;
     }
     Ok(Evidence { confirmed, stored_name, keeps_lfs_objects })
 }

@@ -6,7 +6,7 @@
 
 use super::redundancy::{confirm_replicas, readable_replicas};
 use super::repack::record_repack;
-use super::{StepContext, StepResult, purge};
+use super::{StepContext, StepResult, lfs_copies, purge};
 use crate::outcome::{StepOutcome, require_written};
 use trued_db::storage::prunes;
 use trued_model::humanize::format_count;
@@ -32,8 +32,14 @@ pub(super) async fn run(step: StepContext<'_>) -> StepResult {
     } else {
         readable_replicas(&snapshot)
     };
-    if confirm_replicas(&ctx, &snapshot, required).await?.is_empty() {
+    let confirmed = confirm_replicas(&ctx, &snapshot, required).await?;
+    if confirmed.is_empty() {
         return Err(StepOutcome::Unavailable("cannot confirm the authoritative checksum".into()));
+    }
+    if !has_replica {
+        // The LFS objects go with the quarantine. A secret cannot wait for a missing replica.
+        let needed = confirmed.len().min(snapshot.repository.replication_factor as usize);
+        lfs_copies::hand_over(&ctx, &snapshot, confirmed, needed).await?;
     }
 
     ctx.resume_pushes().await;

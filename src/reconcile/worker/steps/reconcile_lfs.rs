@@ -5,10 +5,9 @@ mod replicated;
 
 use super::backup::open_if_enabled;
 use super::lfs::{RepositoryLfs, StoreErrors, wait_for_store};
-use super::progress::progress_reporter;
 use super::{StepContext, StepResult};
 use crate::outcome::StepOutcome;
-use trued_db::storage::lfs;
+use trued_db::storage::lfs::{self, LfsRecord};
 use trued_db::write_gate::permit_repair;
 use trued_model::humanize::format_count;
 use trued_model::lfs::LfsState;
@@ -42,21 +41,9 @@ pub(super) async fn run(step: StepContext<'_>) -> StepResult {
     let live_listing = lfs.compare_live(&live).await?;
     let backup = compared?;
 
-    // The comparisons pass over an object that a store refuses to delete. Its purge is not
-    // complete, which fails this attempt once the other objects have been repaired.
-    let mut refusal = None;
     let mut stores = vec![(&live, &live_listing)];
     stores.extend(backup.as_ref().map(|(directory, listing)| (directory, listing)));
-    let progress = progress_reporter(control, "purging LFS objects");
-    for (oid, record) in &purging {
-        match delete_copies(*oid, &stores, &|| progress(0)).await {
-            Ok(()) => {
-                lfs::record_states(lfs.db(), lfs.id, &[(record, LfsState::Purged)]).await?;
-            }
-            Err(error @ StoreError::DeletionRefused { .. }) => refusal = Some(error),
-            Err(error) => return Err(error.into()),
-        }
-    }
+    let refusal = complete_purges(&lfs, &purging, &stores).await?;
 
     let mut errors = StoreErrors::default();
     let mut repaired = 0_usize;
@@ -98,6 +85,24 @@ pub(super) async fn run(step: StepContext<'_>) -> StepResult {
         purging.len()
     );
     Ok(StepOutcome::succeeded(message))
+}
+
+/// Deletes what the comparisons have left of purged objects, and records that. Returns a store's
+/// refusal, which fails the attempt once its other work is done.
+async fn complete_purges(
+    lfs: &RepositoryLfs<'_>,
+    purging: &[(LfsOid, LfsRecord)],
+    stores: &[(&LfsDirectory, &LfsListing)],
+) -> Result<Option<StoreError>, StepOutcome> {
+    let mut refusal = None;
+    for (oid, record) in purging {
+        match delete_copies(*oid, stores, &|| (lfs.progress)(0)).await {
+            Ok(()) => lfs::record_states(lfs.db(), lfs.id, &[(record, LfsState::Purged)]).await?,
+            Err(error @ StoreError::DeletionRefused { .. }) => refusal = Some(error),
+            Err(error) => return Err(error.into()),
+        }
+    }
+    Ok(refusal)
 }
 
 /// A store that refuses does not keep the next one from deleting its copy.

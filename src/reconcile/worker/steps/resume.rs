@@ -5,7 +5,8 @@
 //! is deleted, which leaves an orphaned replica or a staging directory that the agent cleans up.
 
 use super::{
-    ReplicaContext, StepContext, StepResult, is_corrupt_or_missing, remove, replicate, verify,
+    ReplicaContext, StepContext, StepResult, is_corrupt_or_missing, lfs_copies, remove, replicate,
+    verify,
 };
 use crate::outcome::{StepOutcome, require_written};
 use crate::snapshot::RepositorySnapshot;
@@ -27,6 +28,7 @@ async fn resume_creation(ctx: &ReplicaContext<'_>, snapshot: &RepositorySnapshot
     let fileserver_id = ctx.destination_id();
     let is_allowed = ctx.rules.allow(fileserver_id);
     if is_allowed && is_complete(ctx, snapshot).await? {
+        lfs_copies::fill_destination(ctx, snapshot).await?;
         let message = if replicate::publish(ctx, snapshot, None, None).await? {
             "the replica was complete and is now live"
         } else {

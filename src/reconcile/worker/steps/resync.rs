@@ -23,6 +23,9 @@ pub(super) async fn run(step: StepContext<'_>) -> StepResult {
     let mut response = sync_from_source(&ctx, &snapshot).await?;
     // This precedes the record of the replica, after which no step might come.
     lfs_copies::request_comparison(&ctx, &snapshot).await?;
+    if response.rebuilt {
+        lfs_copies::record_gaps(&ctx, &snapshot).await?;
+    }
     let in_sync = compare_all(&ctx, &mut response, snapshot.repository.version).await?;
     let mut message = response.message;
     if !in_sync {

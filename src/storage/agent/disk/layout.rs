@@ -7,6 +7,7 @@
 //! ROOT/policy.json                      the fleet description, for rebuilding the database
 //! ROOT/revocations.jsonl                signed revocations, for a database that has lost them
 //! ROOT/corrupt-files.json               shared files that were found corrupt
+//! ROOT/lfs-counts.json                  how many LFS objects each replica had
 //! ROOT/repositories/ab/cd/<id>.git      replica; ab and cd are the ID's two low bytes in hex
 //! ROOT/repositories/ab/cd/<id>.json     identity, for rebuilding the database from disk
 //! ROOT/repositories/ab/cd/<id>.seen     fingerprint after the agent's last write
@@ -144,6 +145,11 @@ impl RootLayout {
     /// The Git directory of a replica.
     pub fn repository(&self, id: RepositoryId) -> PathBuf {
         sharded_path(&self.repositories(), id, "git")
+    }
+
+    /// The file with each replica's number of LFS objects.
+    pub fn lfs_counts(&self) -> PathBuf {
+        self.root.join("lfs-counts.json")
     }
 
     /// The directory that contains all LFS objects.

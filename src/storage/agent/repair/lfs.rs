@@ -12,7 +12,7 @@ use trued_model::wire::{RpcError, RpcErrorCode};
 use trued_runtime::shutdown::failpoint;
 
 use super::peer::PeerClient;
-use crate::replica::lfs::{StagedCopy, VerifiedCopy};
+use crate::replica::lfs::VerifiedCopy;
 use crate::replica::store::{OperationContext, ReplicaStore, SourceReplica};
 use crate::traffic::bandwidth::BandwidthLimiter;
 use crate::{disk, errors};
@@ -92,7 +92,7 @@ struct Transfer<'a> {
 
 impl Transfer<'_> {
     async fn download(&self, object: LfsObject) -> Result<VerifiedCopy, RpcError> {
-        let staged = StagedCopy::begin(self.store, object)?;
+        let staged = self.store.stage_lfs(object)?;
         let body = self.peer.lfs_object(self.id, object).await?.and_then(|chunk| async {
             self.work.pace.pause().await;
             self.limit.acquire(chunk.len()).await;

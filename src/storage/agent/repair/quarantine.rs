@@ -88,6 +88,7 @@ pub async fn quarantine(
     let now = clock::now();
     let planned = disk::blocking(move || {
         reject_if_ahead(&layout, id, version)?;
+        stand_in_for_lost_replica(&layout, id)?;
         let Some((mut planned, mut metadata)) = PlannedMove::new(&layout, id, reason, now)? else {
             return Ok(None);
         };
@@ -103,16 +104,7 @@ pub async fn quarantine(
     let layout = store.layout.clone();
     let Some(planned) = planned else {
         store.record_write(id).await;
-        let lfs = Arc::clone(&store.lfs);
-        return disk::blocking(move || {
-            let response = finish_earlier_move(&layout, id)?;
-            // The replica was lost, so no purge will come for its LFS objects.
-            if response.path.is_none() {
-                lfs.delete_all(id)?;
-            }
-            Ok(response)
-        })
-        .await;
+        return disk::blocking(move || finish_earlier_move(&layout, id)).await;
     };
     let synced = store.syncs.sync(id, vec![planned.metadata_path(), layout.quarantine()]).await;
     let parents = disk::parents(&planned.from, &planned.to);
@@ -138,6 +130,17 @@ pub async fn quarantine(
     let layout = store.layout.clone();
     disk::blocking(move || remove_identity(&layout, id)).await?;
     Ok(response)
+}
+
+/// Creates an empty directory in place of a lost replica whose LFS objects remain. Without an entry
+/// in the quarantine, no purge would ever come for them.
+fn stand_in_for_lost_replica(layout: &RootLayout, id: RepositoryId) -> Result<(), RpcError> {
+    let replica = layout.repository(id);
+    let is_lost = layout.lfs_objects(id).exists() && std::fs::symlink_metadata(&replica).is_err();
+    if is_lost && latest_entry(layout, id)?.is_none() {
+        disk::create_directories(&replica)?;
+    }
+    Ok(())
 }
 
 /// Completes the quarantine of a replica that is already gone. The agent may have been killed

@@ -138,6 +138,11 @@ impl LfsCopies {
         let failed = |error: io::Error| disk::io_error("cannot check", &path, &error);
         let file = match File::open(&path) {
             Err(error) if is_absent(&error) => return Ok(None),
+            Err(error) if !is_transient(&error) => {
+                // If this fails too, the next listing omits the file.
+                let _ = state::store_at(&path, CopyState::Corrupt);
+                return Ok(Some(LfsCopy { oid, size: ByteSize::ZERO, state: CopyState::Corrupt }));
+            }
             opened => opened.map_err(failed)?,
         };
         let mut hasher = ContentHasher::default();
@@ -287,7 +292,10 @@ fn visit_files(directory: &Path, visit: &mut dyn FnMut(&Path, &Metadata)) -> io:
 fn visit_file(path: &Path, visit: &mut dyn FnMut(&Path, &Metadata)) -> io::Result<()> {
     match fs::symlink_metadata(path) {
         Ok(metadata) if metadata.is_file() => visit(path, &metadata),
-        Err(error) if !is_absent(&error) => return Err(error),
+        // These say nothing about the file. One whose inode is damaged is as good as missing.
+        Err(error) if is_transient(&error) || error.kind() == io::ErrorKind::PermissionDenied => {
+            return Err(error);
+        }
         _ => {}
     }
     Ok(())

@@ -11,7 +11,7 @@ use super::base::BaseCache;
 use super::fetch_cache::{FetchCache, Scope};
 use super::file_checksums::FileChecksums;
 use super::inventory::{ChangedFiles, Fingerprint, Inventory, TrackedChange};
-use super::lfs::LfsCopies;
+use super::lfs::{LfsCopies, StagedCopy};
 use super::pack_checker::{PackChecker, PackCheckerMode};
 use super::peer_connector::PeerConnector;
 use super::pins::PackPins;
@@ -39,6 +39,7 @@ use trued_model::checksum::ChecksumKey;
 use trued_model::grant::{Credentials, Endpoint};
 use trued_model::humanize::format_size;
 use trued_model::id::RepositoryId;
+use trued_model::lfs::LfsObject;
 use trued_model::wire::{OperationProgress, RpcError, RpcErrorCode};
 use waiting_forks::WaitingForks;
 
@@ -170,6 +171,11 @@ impl ReplicaStore {
     /// Returns [`RpcErrorCode::DiskFull`] with the space totals.
     pub fn reserve(&self, bytes: ByteSize) -> Result<Reservation, RpcError> {
         self.space.reserve(bytes)
+    }
+
+    /// Reserves space for a whole LFS object, so that a full disk refuses it at once.
+    pub(crate) fn stage_lfs(&self, object: LfsObject) -> Result<StagedCopy, RpcError> {
+        Ok(StagedCopy::new(object, self.layout.staging(), self.reserve(object.size)?))
     }
 
     /// Records that the agent modified or removed this repository, making its current state the

@@ -25,7 +25,7 @@ use super::objects::throttled;
 use super::operation::{self, ProgressStream};
 use super::shares::acquire_for_client;
 use super::state::AgentState;
-use crate::replica::lfs::{BlockReader, StagedCopy};
+use crate::replica::lfs::BlockReader;
 use crate::replica::store::OperationContext;
 use crate::{disk, errors, repair};
 
@@ -47,7 +47,7 @@ pub(super) async fn upload(
     let mut body = with_idle_timeout(call.body.into_data_stream(), UPLOAD_IDLE_TIMEOUT);
     let received = async {
         agent.store.lfs.require_replica(id)?;
-        StagedCopy::begin(&agent.store, object)?.receive(&mut body).await
+        agent.store.stage_lfs(object)?.receive(&mut body).await
     };
     let copy = match received.await {
         Ok(copy) => copy,

@@ -1,6 +1,6 @@
 //! Streams an LFS object to the replicas, and records it once a quorum has it on disk.
 //!
-//! The content is named by its hash, so uploads need no order and take no part in the push protocol.
+//! An object is named by its hash, so uploads need no order and stay out of the push protocol.
 
 use std::time::Duration;
 

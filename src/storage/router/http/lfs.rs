@@ -10,8 +10,11 @@ use axum::body::Body;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
+use futures::StreamExt as _;
 use percent_encoding::percent_decode_str;
 use serde::Deserialize;
+use tokio::io::AsyncReadExt as _;
+use tokio_util::io::{ReaderStream, StreamReader};
 use tower::ServiceExt as _;
 use trued_model::ByteSize;
 use trued_object_store::lfs::LfsObject;
@@ -128,19 +131,19 @@ async fn serve(
         return Err(LfsError::new(StatusCode::NOT_IMPLEMENTED, message));
     }
 
+    let mut download = None;
     let call = match (endpoint, &parts.method) {
         (LfsEndpoint::Batch, &Method::POST) => parse_batch(&read_body(body, &mut memory).await?)?,
         (LfsEndpoint::Object(object), &Method::PUT) => LfsCall::Upload(object, into_stream(body)),
         (LfsEndpoint::Object(object), &Method::GET) => {
             // A server may ignore the `Range` header, so an unusable one yields the whole object.
-            let offset = resume_offset(headers, object.size.as_u64()).unwrap_or(0);
+            let size = object.size.as_u64();
+            let range = requested_range(headers, size).unwrap_or(0..size);
+            let offset = range.start;
+            download = Some((range, size));
             LfsCall::Download(object, offset)
         }
         _ => return Err(LfsError::new(StatusCode::METHOD_NOT_ALLOWED, "method not allowed")),
-    };
-    let download = match call {
-        LfsCall::Download(object, offset) => Some(offset..object.size.as_u64()),
-        _ => None,
     };
 
     let Ok(ClientProof { token, credentials }) = ClientProof::parse(headers) else {
@@ -160,7 +163,7 @@ async fn serve(
     };
     let body = frontend.service.clone().oneshot(request).await?.body;
     Ok(match download {
-        Some(range) => download_response(body, range),
+        Some((range, size)) => download_response(body, range, size),
         None => responses::streamed(LFS_JSON_TYPE, body),
     })
 }
@@ -186,16 +189,21 @@ impl ClientProof {
     }
 }
 
-/// `body` has the bytes in `range`, which extends to the end of the object.
-fn download_response(body: ByteStream, range: Range<u64>) -> Response {
-    let Range { start: offset, end: size } = range;
+/// `body` has the bytes from the start of `range` to the end of the object.
+fn download_response(mut body: ByteStream, range: Range<u64>, size: u64) -> Response {
+    let length = range.end - range.start;
+    if range.end < size {
+        body = ReaderStream::new(StreamReader::new(body).take(length)).boxed();
+    }
     let mut response = responses::streamed("application/octet-stream", body);
-    response.headers_mut().insert(header::CONTENT_LENGTH, HeaderValue::from(size - offset));
-    if offset == 0 {
+    response.headers_mut().insert(header::CONTENT_LENGTH, HeaderValue::from(length));
+    response.headers_mut().insert(header::ACCEPT_RANGES, HeaderValue::from_static("bytes"));
+    if length == size {
         return response;
     }
-    let content_range = [(header::CONTENT_RANGE, format!("bytes {offset}-{}/{size}", size - 1))];
-    (StatusCode::PARTIAL_CONTENT, content_range, response).into_response()
+    let content_range = format!("bytes {}-{}/{size}", range.start, range.end - 1);
+    (StatusCode::PARTIAL_CONTENT, [(header::CONTENT_RANGE, content_range)], response)
+        .into_response()
 }
 
 async fn read_body(body: Body, memory: &mut Reservation) -> Result<Vec<u8>, LfsError> {
@@ -232,13 +240,15 @@ fn batch_too_large() -> LfsError {
     LfsError::new(StatusCode::PAYLOAD_TOO_LARGE, message)
 }
 
-/// Returns the start of the requested `Range`, if it extends to the end of the object.
-fn resume_offset(headers: &HeaderMap, size: u64) -> Option<u64> {
+/// Returns the bytes that the `Range` header asks for, if it names one range within the object.
+fn requested_range(headers: &HeaderMap, size: u64) -> Option<Range<u64>> {
     let range = header_text(headers, "range")?.strip_prefix("bytes=")?;
-    let (first, last) = range.split_once('-')?;
-    let first = first.parse::<u64>().ok().filter(|first| *first < size)?;
-    let reaches_end = last.is_empty() || last.parse::<u64>().ok()? >= size - 1;
-    reaches_end.then_some(first)
+    let range = match range.split_once('-')? {
+        ("", suffix) => size.saturating_sub(suffix.parse().ok()?)..size,
+        (first, "") => first.parse().ok()?..size,
+        (first, last) => first.parse().ok()?..last.parse::<u64>().ok()?.saturating_add(1).min(size),
+    };
+    (!range.is_empty()).then_some(range)
 }
 
 impl From<GitError> for LfsError {

@@ -1,12 +1,14 @@
 //! Serves Git LFS: the batch API, basic transfers and `git-lfs-authenticate`.
 
 mod external;
+mod lookup;
 mod objects;
 mod replicated;
 
 use axum::http::StatusCode;
 use futures::{StreamExt as _, TryStreamExt as _};
-use objects::{Availability, RepositoryObjects, permit};
+use lookup::Availability;
+use objects::{RepositoryObjects, permit};
 use percent_encoding::utf8_percent_encode;
 use serde_json::{Value, json};
 use std::sync::Arc;

@@ -172,14 +172,24 @@ async fn stores_only_matching_content_and_resumes_downloads() {
 
     let download = entry(lfs.batch("team/it", &lfs.reader, "download", wanted)).await;
     assert_eq!(send(follow(&download, "download")).await, (200, CONTENT.into()));
-    for (range, content) in
-        [("7-", "789"), ("7-9", "789"), ("2-3", CONTENT), ("10-", CONTENT), ("-3", CONTENT)]
-    {
+    for (range, content) in [
+        ("7-", "789"),
+        ("7-99", "789"),
+        ("2-3", "23"),
+        ("0-0", "0"),
+        ("-3", "789"),
+        ("-99", CONTENT),
+        ("10-", CONTENT),
+        ("3-2", CONTENT),
+        ("0-1,3-4", CONTENT),
+    ] {
         let request = follow(&download, "download").header("range", format!("bytes={range}"));
         let response = request.send().await.unwrap();
         let is_partial = content != CONTENT;
         let header = response.headers().get("content-range").map(|value| value.to_str().unwrap());
-        assert_eq!(header, is_partial.then_some("bytes 7-9/10"), "{range}");
+        // Each byte of the content is its own offset.
+        let expected = format!("bytes {}-{}/10", &content[..1], &content[content.len() - 1..]);
+        assert_eq!(header, is_partial.then_some(expected.as_str()), "{range}");
         assert_eq!(response.status(), if is_partial { 206 } else { 200 }, "{range}");
         assert_eq!(response.text().await.unwrap(), content);
     }

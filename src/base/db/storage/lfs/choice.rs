@@ -76,6 +76,12 @@ pub async fn has_replicated(db: &Database) -> Result<bool> {
     db.read(HAS_REPLICATED).scalar().await
 }
 
+pub async fn has_lost(db: &Database) -> Result<bool> {
+    let sql = r"/* lfs::has_lost */
+        SELECT EXISTS (SELECT 1 FROM lfs_objects WHERE state = 'lost')";
+    db.read(sql).scalar().await
+}
+
 /// Returns whether a controller has ever run. Until then, its `lfs.url` is unknown.
 pub async fn is_published(db: &Database) -> Result<bool> {
     let sql = r"/* lfs::is_published */

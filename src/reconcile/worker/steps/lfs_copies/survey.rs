@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures::future::join_all;
-use trued_db::storage::lfs::copies;
+use trued_db::storage::lfs::{LfsRecord, copies};
 use trued_model::ByteSize;
 use trued_model::id::FileserverId;
 use trued_model::lfs::{LfsObject, LfsOid, LfsState};
@@ -40,7 +40,11 @@ struct Holding {
 }
 
 impl Holding {
-    async fn list(agents: &Agents<'_>, holder: Holder) -> Result<Self, StepOutcome> {
+    async fn list(
+        agents: &Agents<'_>,
+        holder: Holder,
+        records: &BTreeMap<LfsOid, LfsRecord>,
+    ) -> Result<Self, StepOutcome> {
         let db = &agents.step.worker.database;
         let mut holding = Self {
             recorded_missing: copies::missing(db, agents.id, holder.id).await?,
@@ -53,10 +57,16 @@ impl Holding {
         };
         match agents.list(&holding.holder).await {
             Ok(listing) => {
-                let unverified = listing.iter().filter(|copy| copy.state == CopyState::Unverified);
-                let unverified = unverified.map(|copy| copy.oid).collect();
+                let is_doubtful = |copy: &&LfsCopy| match copy.state {
+                    CopyState::Unverified => true,
+                    CopyState::Intact => records.get(&copy.oid).is_some_and(|record| {
+                        record.size != copy.size && !record.state.is_purged()
+                    }),
+                    CopyState::Corrupt | CopyState::Purged => false,
+                };
+                let doubtful = listing.iter().filter(is_doubtful).map(|copy| copy.oid).collect();
                 holding.add(listing);
-                holding.check(agents, unverified).await;
+                holding.check(agents, doubtful).await;
             }
             Err(failure) => holding.failure = Some(failure),
         }
@@ -127,7 +137,9 @@ impl<'a> Survey<'a> {
     async fn list(step: StepContext<'a>, lfs: &RepositoryLfs<'_>) -> Result<Self, StepOutcome> {
         let agents = Agents::new(step)?;
         let Holders { all, quorum } = Holders::load(step).await?;
-        let holdings = join_all(all.into_iter().map(|holder| Holding::list(&agents, holder))).await;
+        let holdings =
+            join_all(all.into_iter().map(|holder| Holding::list(&agents, holder, &lfs.records)))
+                .await;
         Ok(Self {
             holdings: holdings.into_iter().collect::<Result<_, _>>()?,
             agents,
@@ -159,6 +171,8 @@ impl<'a> Survey<'a> {
             .map(|(oid, size)| (*oid, *size))
             .filter(|(oid, _)| is_unknown(oid) && !purged.contains(oid))
             .partition(|(oid, _)| has_quorum(&|holding| holding.intact.contains_key(oid)));
+        let is_marked = |oid: &LfsOid| self.usable().any(|other| other.purge_markers.contains(oid));
+        doubtful.retain(|oid, _| !is_marked(oid));
 
         for witness in self.usable().filter(|holding| holding.holder.is_in_sync) {
             let is_lacking = |oid: &LfsOid| !witness.intact.contains_key(oid);
@@ -166,7 +180,7 @@ impl<'a> Survey<'a> {
             if asked.is_empty() {
                 continue;
             }
-            // A stray file must not hold up a repair, and stays for the next comparison.
+            // A stray file must not hold up a repair.
             let Ok(found) = self.agents.find_pointers(&witness.holder, &asked).await else {
                 continue;
             };
@@ -321,7 +335,7 @@ impl<'a> Survey<'a> {
         Ok(bytes)
     }
 
-    async fn record_gaps(&mut self) -> Result<(), StepOutcome> {
+    pub(super) async fn record_gaps(&mut self) -> Result<(), StepOutcome> {
         let db = &self.agents.step.worker.database;
         let id = self.agents.id;
         let is_recorded = |holding: &&mut Holding| holding.is_usable() && holding.holder.has_row;
@@ -330,7 +344,7 @@ impl<'a> Survey<'a> {
                 self.wanted.iter().copied().filter(|oid| !holding.intact.contains_key(oid));
             let lacking: BTreeSet<_> = lacking.collect();
             let missed: Vec<_> = lacking.difference(&holding.recorded_missing).copied().collect();
-            // The record of an upload that came after the records were read is still true.
+            // The gap of an upload that came after the records were read is still there.
             let is_settled =
                 |oid: &LfsOid| holding.intact.contains_key(oid) || self.purged.contains(oid);
             let found: Vec<_> =
@@ -358,10 +372,21 @@ impl<'a> Survey<'a> {
         held.filter(|oid| self.wanted.contains(oid)).collect()
     }
 
-    /// Returns the size of an object that a replica has.
-    pub(in crate::steps) fn size(&self, oid: LfsOid) -> Option<ByteSize> {
-        let mut replicas = self.usable().filter(|holding| holding.is_replica());
-        replicas.find_map(|holding| holding.intact.get(&oid).copied())
+    /// Whether a fileserver has an object that the database does not know.
+    pub(super) fn has_unrecorded(&self) -> bool {
+        let mut held = self.usable().flat_map(|holding| holding.intact.keys());
+        held.any(|oid| !self.wanted.contains(oid) && !self.purged.contains(oid))
+    }
+
+    /// Returns the size of an object that a replica has. Only a quorum overrules the record.
+    pub(in crate::steps) fn size(&self, oid: LfsOid, recorded: ByteSize) -> Option<ByteSize> {
+        let sizes = || {
+            let replicas = self.usable().filter(|holding| holding.is_replica());
+            replicas.filter_map(|holding| holding.intact.get(&oid).copied())
+        };
+        let agreed =
+            sizes().find(|size| sizes().filter(|other| other == size).count() >= self.quorum);
+        agreed.or_else(|| sizes().find(|size| *size == recorded))
     }
 
     /// Returns the objects of which no fileserver has shown an intact copy.

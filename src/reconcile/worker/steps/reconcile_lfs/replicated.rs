@@ -10,7 +10,7 @@ use trued_model::write_gate::LfsWrite;
 use trued_object_store::lfs::{LfsDirectory, LfsListing, LfsStore};
 use trued_object_store::{StoreError, tolerate_refusal};
 
-use super::delete_copies;
+use super::complete_purges;
 use crate::outcome::StepOutcome;
 use crate::steps::lfs::RepositoryLfs;
 use crate::steps::lfs_copies::Survey;
@@ -56,9 +56,8 @@ pub(super) async fn run(
     if is_listed && survey.is_purge_complete() {
         let stores: Vec<_> =
             listed.iter().map(|(directory, listing)| (directory, listing)).collect();
-        for (oid, record) in purging {
-            delete_copies(*oid, &stores, &|| (lfs.progress)(0)).await?;
-            lfs::record_states(lfs.db(), lfs.id, &[(record, LfsState::Purged)]).await?;
+        if let Some(refusal) = complete_purges(&lfs, purging, &stores).await? {
+            return Err(refusal.into());
         }
     }
 
@@ -90,7 +89,7 @@ async fn record_states(
     lost: &BTreeSet<LfsOid>,
 ) -> Result<(), StepOutcome> {
     for (oid, record) in lfs.records.iter().filter(|(_, record)| !record.state.is_purged()) {
-        match survey.size(*oid) {
+        match survey.size(*oid, record.size) {
             // A recorded size may have come from the listing of a damaged copy.
             Some(size) if record.state != LfsState::Intact || record.size != size => {
                 let permit = permit_repair(LfsWrite::Repair, lfs.id)?;

@@ -34,6 +34,22 @@ fn purge_request(path: &str) -> PurgeRequest {
 }
 
 #[tokio::test]
+async fn lfs_objects_of_a_lost_replica_go_only_with_a_purge_that_allows_it() {
+    let (_, target) = pair(&Origin::new(Sha1)).await;
+    let objects = target.store.layout.lfs_objects(ID);
+    std::fs::create_dir_all(&objects).unwrap();
+    std::fs::remove_dir_all(target.path()).unwrap();
+    let path = quarantine(&target, &quarantine_request("lost")).await.unwrap().path.unwrap();
+    assert!(objects.exists());
+
+    let keeping = PurgeRequest { keeps_lfs_objects: true, ..purge_request(&path) };
+    repair::purge(&target.store, ID, &keeping).await.unwrap();
+    assert!(objects.exists());
+    repair::purge(&target.store, ID, &purge_request(&path)).await.unwrap();
+    assert!(!objects.exists());
+}
+
+#[tokio::test]
 async fn quarantined_replica_is_intact_and_not_served() {
     let (_, target) = pair(&Origin::new(Sha1)).await;
     let response = quarantine(&target, &quarantine_request("because")).await.unwrap();

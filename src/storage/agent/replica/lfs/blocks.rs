@@ -94,6 +94,10 @@ impl BlockReader {
             || RpcError::new(RpcErrorCode::NotFound, format!("no LFS object {}", object.oid));
         let file = match File::open(&path) {
             Err(error) if is_absent(&error) => return Err(not_found()),
+            Err(error) if !is_transient(&error) => {
+                let _ = state::store_at(&path, CopyState::Unverified);
+                return Err(corrupt(object));
+            }
             opened => opened.map_err(failed)?,
         };
         let metadata = file.metadata().map_err(failed)?;

@@ -16,7 +16,6 @@ use super::blocks::{self, ContentHasher};
 use super::{state, sums_path};
 use crate::disk;
 use crate::replica::space::Reservation;
-use crate::replica::store::ReplicaStore;
 
 /// How much is collected for one write, which is a task on the blocking pool.
 const WRITE_SIZE: ByteSize = ByteSize::kib(512);
@@ -40,15 +39,8 @@ pub(crate) struct VerifiedCopy {
 }
 
 impl StagedCopy {
-    /// Reserves space for the whole object, so that a full disk refuses it at once.
-    pub(crate) fn begin(store: &ReplicaStore, object: LfsObject) -> Result<Self, RpcError> {
-        Ok(Self {
-            object,
-            staging: store.layout.staging(),
-            file: None,
-            hasher: ContentHasher::default(),
-            reservation: store.reserve(object.size)?,
-        })
+    pub(crate) fn new(object: LfsObject, staging: PathBuf, reservation: Reservation) -> Self {
+        Self { object, staging, file: None, hasher: ContentHasher::default(), reservation }
     }
 
     /// Reads the content to its end.

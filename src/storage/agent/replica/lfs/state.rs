@@ -5,8 +5,10 @@
 
 use std::fs::{File, Metadata};
 use std::io;
+use std::path::Path;
 use std::time::{Duration, SystemTime};
 
+use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, utimensat};
 use trued_model::wire::lfs::CopyState;
 
 /// 2001-09-09, and the day after.
@@ -28,10 +30,20 @@ pub(super) fn store(file: &File, state: CopyState) -> io::Result<()> {
     if of(&file.metadata()?) == state {
         return Ok(());
     }
-    let time = match state {
+    file.set_modified(SystemTime::UNIX_EPOCH + time_of(state))
+}
+
+/// Like [`store`], for a file that cannot be opened.
+pub(super) fn store_at(path: &Path, state: CopyState) -> io::Result<()> {
+    let time = Timespec { tv_sec: time_of(state).as_secs().cast_signed(), tv_nsec: 0 };
+    let times = Timestamps { last_access: time, last_modification: time };
+    Ok(utimensat(CWD, path, &times, AtFlags::empty())?)
+}
+
+const fn time_of(state: CopyState) -> Duration {
+    match state {
         CopyState::Intact => INTACT,
         CopyState::Corrupt => CORRUPT,
         CopyState::Unverified | CopyState::Purged => Duration::ZERO,
-    };
-    file.set_modified(SystemTime::UNIX_EPOCH + time)
+    }
 }

@@ -1,4 +1,4 @@
-use std::collections::HashMap;
+use std::collections::BTreeSet;
 use std::os::unix::fs::FileExt as _;
 use std::time::Duration;
 
@@ -47,7 +47,7 @@ impl Fixture {
         content: &[u8],
     ) -> Result<Option<UploadReceipt>, RpcError> {
         let chunks = content.chunks(100_003).map(|chunk| Ok(Bytes::copy_from_slice(chunk)));
-        let staged = StagedCopy::begin(&self.store, object)?;
+        let staged = self.store.stage_lfs(object)?;
         self.store.lfs.install(ID, staged.receive(&mut futures::stream::iter(chunks)).await?)
     }
 
@@ -148,7 +148,9 @@ async fn a_copy_that_a_fork_links_takes_space_once() {
     create_repository(&layout.repository(fork));
     let oid = object(&content).oid;
     assert_eq!(lfs.link(ID, fork, vec![oid, object(b"absent").oid]).unwrap(), [oid]);
-    watcher::round(lfs, &mut HashMap::new(), Duration::ZERO).await.unwrap();
+    watcher::round(lfs, &watcher::Counts::new(), &mut BTreeSet::new(), Duration::ZERO)
+        .await
+        .unwrap();
     assert_eq!(inventory.used(), ByteSize::new(1_000));
 
     assert_eq!(lfs.delete_all(fork).unwrap(), ByteSize::ZERO, "its replica is still there");

@@ -16,7 +16,7 @@ use trued_object_store::lfs::{LfsCondition, LfsObject, LfsOid, LfsStore};
 use trued_runtime::body::{ByteStream, with_idle_timeout};
 
 use super::database_error;
-use super::objects::{Availability, Records, best_effort};
+use super::lookup::{Availability, Records, best_effort};
 use crate::authorize::Access;
 use crate::service::GitError;
 

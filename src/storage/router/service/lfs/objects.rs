@@ -3,42 +3,26 @@
 //! Records are read before the store, so that a concurrent upload never looks like a loss.
 //! Downloads work without the database.
 
-use std::collections::HashMap;
 use std::io;
-use tokio::time::timeout;
 use trued_db::Database;
 use trued_db::storage::lfs::{self, LfsRecord};
 use trued_db::write_gate;
-use trued_model::ByteSize;
 use trued_model::client::Client;
 use trued_model::id::RepositoryId;
 use trued_model::write_gate::{Actor, LfsWrite, Permit};
-use trued_object_store::lfs::{LfsObject, LfsOid, LfsStore};
+use trued_object_store::lfs::{LfsObject, LfsStore};
 use trued_replication::lfs::{LfsError, LfsReplicas, LiveStore};
 use trued_rpc::AgentClient;
 use trued_runtime::body::{ByteStream, with_recheck};
-use trued_runtime::telemetry::with_causes;
 
 use super::database_error;
 use super::external::{self, ExternalObjects};
+use super::lookup::{Availability, Records, best_effort};
 use crate::authorize::Access;
-use crate::lfs::DATABASE_TIMEOUT;
 use crate::service::GitError;
 
 /// Memory in bytes for the record and the result of one object of a batch.
 const OBJECT_MEMORY: usize = 512;
-
-/// Whether a repository has an object.
-#[derive(Debug, Clone, Copy)]
-pub(super) enum Availability {
-    /// It has the object, with this size.
-    Stored(ByteSize),
-    /// It should have the object, but the stored copy is missing or corrupt.
-    Damaged,
-    /// It never had the object.
-    Absent,
-    Purged,
-}
 
 /// One repository's objects, and their records.
 pub(super) struct RepositoryObjects {
@@ -48,8 +32,6 @@ pub(super) struct RepositoryObjects {
     pub(super) replicas: LfsReplicas,
     pub(super) id: RepositoryId,
 }
-
-pub(super) type Records = HashMap<LfsOid, LfsRecord>;
 
 impl RepositoryObjects {
     /// Returns the most bytes that [`Self::look_up`] buffers for `count` objects.
@@ -186,13 +168,4 @@ pub(super) async fn permit(
 ) -> Result<Permit<LfsWrite>, GitError> {
     let decision = write_gate::permit(db, write, Actor::Client, id).await;
     Ok(decision.map_err(|error| database_error(id, &error))??)
-}
-
-/// Returns `None` if the database fails or is slow. Scheduled checks find what goes unrecorded.
-pub(super) async fn best_effort<T>(query: impl Future<Output = trued_db::Result<T>>) -> Option<T> {
-    let result = timeout(DATABASE_TIMEOUT, query).await.ok()?;
-    if let Err(error) = &result {
-        tracing::debug!(error = with_causes(error), "LFS records are unavailable");
-    }
-    result.ok()
 }

@@ -11,7 +11,8 @@ use trued_model::lfs::{LfsObject, LfsState};
 use trued_replication::lfs::Census;
 use trued_runtime::body::ByteStream;
 
-use super::objects::{Availability, Records, RepositoryObjects, best_effort};
+use super::lookup::{Availability, Records, best_effort};
+use super::objects::RepositoryObjects;
 use crate::authorize::Access;
 use crate::service::GitError;
 
