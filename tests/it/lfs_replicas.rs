@@ -194,7 +194,9 @@ fn an_evacuation_hands_over_the_last_intact_lfs_copy_and_a_purge_reaches_the_qua
     fleet.run(&format!("fileserver evacuate {leaving} --watch --timeout 120s"));
     let copies = fleet.copies("site", &large);
     assert_eq!(copies.len(), 3);
-    copies.iter().for_each(|path| assert_content(path, &large));
+    for path in &copies {
+        assert_content(path, &large);
+    }
 
     fleet.run("repo fork site fork");
     fleet.assert_clones("fork");
@@ -214,7 +216,9 @@ fn an_evacuation_hands_over_the_last_intact_lfs_copy_and_a_purge_reaches_the_qua
     fleet.wait("the quarantine is purged", || {
         files(&fleet.root(&leaving).join("lfs"), "").is_empty()
     });
-    copies.iter().for_each(|path| assert_content(path, &large));
+    for path in &copies {
+        assert_content(path, &large);
+    }
 }
 
 #[test]

@@ -198,10 +198,10 @@ fn count_damage(fleet: &TestFleet) -> usize {
 }
 
 /// Stores a new object in [`PARENT`]. Retries, because the router may be starting.
-fn upload(site: &mut Site, size: usize) -> Object {
+fn upload(site: &mut Site, length: usize) -> Object {
     let objects = site.lfs.acknowledged.entry(PARENT).or_default();
     let line = format!("object {}\n", objects.len());
-    let content: Vec<u8> = line.bytes().cycle().take(size).collect();
+    let content: Vec<u8> = line.bytes().cycle().take(length).collect();
     let object = Object { oid: Digest::of(&content).sha256.to_string(), content };
     wait_until("the upload is acknowledged", secs(60), || {
         let mut command = curl(&site.fleet, PARENT, &object);

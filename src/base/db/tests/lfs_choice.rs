@@ -97,8 +97,8 @@ on_each_engine! {
         let describer = Describer { db, keys: &RecoveryKeys::from_secret([1; 32]), fleet: "f" };
         for chosen in [StoreChoice::Off, external(), moving(), moved(), NEW] {
             assert_eq!(after_recovery(db, Some(chosen.clone())).await, chosen);
-            let described = describer.current().await.unwrap().unwrap().content.policy.lfs_store;
-            assert_eq!(described, Some(chosen));
+            let stored = describer.current().await.unwrap().unwrap().content.policy.lfs_store;
+            assert_eq!(stored, Some(chosen));
         }
     }
 

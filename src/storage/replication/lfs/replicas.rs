@@ -78,8 +78,8 @@ impl LfsReplicas {
         let mut all: Vec<_> = route.replicas.iter().chain(&route.out_of_sync).collect();
         all.sort_by_cached_key(|replica| {
             let is_doubtful = replica.root_replaced || replica.health != Health::Online;
-            let rank = std::cmp::Reverse(affinity(route.id, replica.fileserver));
-            (is_doubtful, replica.rack != rack, rank)
+            let preference = std::cmp::Reverse(affinity(route.id, replica.fileserver));
+            (is_doubtful, replica.rack != rack, preference)
         });
         let replicas = all.into_iter().map(|replica| LfsReplica {
             fileserver: replica.fileserver,

@@ -7,7 +7,7 @@ use futures::{StreamExt as _, TryStreamExt as _};
 use tokio::sync::mpsc;
 use trued_db::reconcile::repository_state;
 use trued_db::storage::lfs::copies;
-use trued_model::fleet::{Health, Intent, ReplicaState, quorum};
+use trued_model::fleet::{Health, Intent, Replica, ReplicaState, quorum};
 use trued_model::grant::Endpoint;
 use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::lfs::{LfsObject, LfsOid};
@@ -42,10 +42,8 @@ pub(super) struct Holder {
     pub(super) is_offline: bool,
     /// Whether the fileserver counts towards the replication factor.
     pub(super) counts: bool,
-    /// Whether the database has a replica on it, in any state.
-    pub(super) has_row: bool,
-    /// Whether its replica has the authoritative refs.
-    pub(super) is_in_sync: bool,
+    /// Its replica in the database, in any state.
+    pub(super) replica: Option<Replica>,
 }
 
 #[derive(Debug)]
@@ -83,8 +81,7 @@ impl Holders {
                 role: if is_replica { Role::Replica } else { Role::Leftover },
                 is_offline,
                 counts: row.counts_for_replication,
-                has_row: replica.is_some(),
-                is_in_sync: replica.is_some_and(|replica| replica.in_sync),
+                replica: replica.cloned(),
             });
         }
         all.sort_by_key(|holder| holder.role == Role::Leftover);

@@ -174,7 +174,9 @@ impl<'a> Survey<'a> {
         let is_marked = |oid: &LfsOid| self.usable().any(|other| other.purge_markers.contains(oid));
         doubtful.retain(|oid, _| !is_marked(oid));
 
-        for witness in self.usable().filter(|holding| holding.holder.is_in_sync) {
+        for witness in self.usable().filter(|holding| {
+            holding.holder.replica.as_ref().is_some_and(|replica| replica.in_sync)
+        }) {
             let is_lacking = |oid: &LfsOid| !witness.intact.contains_key(oid);
             let asked: Vec<_> = doubtful.keys().copied().filter(is_lacking).collect();
             if asked.is_empty() {
@@ -338,7 +340,8 @@ impl<'a> Survey<'a> {
     pub(super) async fn record_gaps(&mut self) -> Result<(), StepOutcome> {
         let db = &self.agents.step.worker.database;
         let id = self.agents.id;
-        let is_recorded = |holding: &&mut Holding| holding.is_usable() && holding.holder.has_row;
+        let is_recorded =
+            |holding: &&mut Holding| holding.is_usable() && holding.holder.replica.is_some();
         for holding in self.holdings.iter_mut().filter(is_recorded) {
             let lacking =
                 self.wanted.iter().copied().filter(|oid| !holding.intact.contains_key(oid));
@@ -456,7 +459,7 @@ fn batches(objects: Vec<LfsObject>) -> Vec<Vec<LfsObject>> {
     for object in objects {
         match batches.last_mut() {
             Some(batch) if batch.len() < OBJECTS_PER_CALL && bytes < BYTES_PER_CALL => {
-                batch.push(object)
+                batch.push(object);
             }
             _ => {
                 batches.push(vec![object]);

@@ -112,9 +112,9 @@ impl LfsCopy<'_> {
 
         match LiveStore::load(&self.creator.database, self.store).await? {
             LiveStore::External(store) => {
-                let copies = stream::iter(reached).map(|oid| self.copy_lfs_object(&store, oid));
-                let copies = copies.buffer_unordered(CONCURRENT_COPIES).boxed();
-                let results: Vec<Option<String>> = copies.try_collect().await?;
+                let tasks = stream::iter(reached).map(|oid| self.copy_lfs_object(&store, oid));
+                let tasks = tasks.buffer_unordered(CONCURRENT_COPIES).boxed();
+                let results: Vec<Option<String>> = tasks.try_collect().await?;
                 copied.oids = results.into_iter().flatten().collect();
             }
             store @ LiveStore::Fileservers { .. } => {
