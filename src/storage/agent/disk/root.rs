@@ -134,19 +134,32 @@ pub(crate) fn checked_owner(
     Ok(Some(found))
 }
 
-/// Whether the root contains data from an earlier agent.
+/// Whether the root contains a replica. Lock files and epochs do not count, because an agent whose
+/// root was emptied while it ran has written those again.
 fn has_data(layout: &RootLayout) -> Result<bool, AgentError> {
-    for directory in [layout.repositories(), layout.quarantine(), layout.journal()] {
-        match std::fs::read_dir(&directory) {
-            Ok(mut entries) => {
-                if entries.next().is_some() {
-                    return Ok(true);
-                }
-            }
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            Err(error) => {
-                return Err(AgentError::io(format!("reading {}", directory.display()))(error));
-            }
+    for directory in [layout.repositories(), layout.quarantine(), layout.lfs()] {
+        let found = has_other_than_locks(&directory);
+        if found.map_err(AgentError::io(format!("reading {}", directory.display())))? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+fn has_other_than_locks(directory: &Path) -> io::Result<bool> {
+    let entries = match std::fs::read_dir(directory) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
+        entries => entries?,
+    };
+    for entry in entries {
+        let entry = entry?;
+        let path = entry.path();
+        let is_data = match path.extension() {
+            None if entry.file_type()?.is_dir() => has_other_than_locks(&path)?,
+            extension => extension.is_none_or(|extension| extension != "lock"),
+        };
+        if is_data {
+            return Ok(true);
         }
     }
     Ok(false)
@@ -316,6 +329,18 @@ mod tests {
         let error = acquire(&layout, &credentials("fleet", "alpha")).unwrap_err();
         assert!(matches!(error, AgentError::WrongRoot { .. }), "{error}");
         assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 1);
+    }
+
+    #[test]
+    fn accepts_what_a_running_agent_wrote_to_its_emptied_root() {
+        let directory = tempfile::tempdir().unwrap();
+        let layout = RootLayout::new(directory.path());
+        let id = trued_model::id::RepositoryId(1);
+        for path in [layout.lock(id), layout.epoch_journal(id)] {
+            std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+            std::fs::write(path, "").unwrap();
+        }
+        acquire(&layout, &credentials("fleet", "alpha")).unwrap();
     }
 
     #[test]
