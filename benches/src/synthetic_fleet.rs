@@ -352,7 +352,8 @@ async fn drop_indexes(tx: &mut BulkTransaction) -> Result<Vec<String>> {
             r"/* synthetic_fleet::truncate, postgres */
               TRUNCATE pushes, replicas, repositories, repository_labels, mirrors, due_records,
                        mirror_credentials, mirror_holds, prune_requests, pending_prunes, lfs_objects,
-                       pending_worker_prunes, object_expiries, overruled_replicas",
+                       pending_worker_prunes, object_expiries, overruled_replicas,
+                       lfs_missing_copies",
         ] {
             tx.query(text).execute().await?;
         }

@@ -164,7 +164,7 @@ CREATE VIEW features AS
   UNION ALL SELECT 'webhooks' WHERE EXISTS (SELECT 1 FROM webhook_subscriptions)
   UNION ALL SELECT 'zones' WHERE EXISTS (SELECT 1 FROM racks WHERE zone IS NOT NULL);
 
--- From migrations/0200_evidence.sql.
+-- From migrations/0320_lfs_copies.sql.
 -- Bytes in transit per fileserver, which disk_used does not reflect yet:
 --   arriving  transfers that are queued or running
 --   landed    new copies that finished since the last heartbeat
@@ -173,7 +173,7 @@ CREATE VIEW features AS
 -- A resync may transfer a whole repository but mostly adds little, so it is arriving without raising
 -- the utilization.
 -- inodes_in and inodes_out estimate the same in inodes, at Inodes::PER_REPLICA for each replica.
--- A base leaves only with the last replica that links it.
+-- A base leaves only with the last replica that links it. LFS objects count in full for each replica.
 -- Correlated subqueries force index lookups regardless of planner estimates.
 CREATE VIEW fileserver_flows AS
   SELECT f.id AS fileserver_id, CAST(COALESCE(sum(m.arriving), 0) AS BIGINT) AS arriving,
@@ -209,6 +209,8 @@ CREATE VIEW fileserver_flows AS
                       COALESCE((SELECT r.bytes - COALESCE((SELECT r.shared_bytes FROM fileserver_bases b
                                                             WHERE b.base_id = r.base_id
                                                               AND b.fileserver_id = r.fileserver_id AND b.links > 1), 0)
+                                       + COALESCE((SELECT l.bytes FROM lfs_sizes l
+                                                    WHERE l.repository_id = r.repository_id), 0)
                                   FROM replicas r
                                  WHERE r.repository_id = a.repository_id AND r.base_id IS NOT NULL
                                    AND r.fileserver_id = (SELECT d.fileserver_id FROM findings d
@@ -220,8 +222,11 @@ CREATE VIEW fileserver_flows AS
                       gone.own_bytes + COALESCE((SELECT b.bytes FROM fileserver_bases b
                                                   WHERE b.base_id = gone.base_id AND b.fileserver_id = gone.fileserver_id
                                                     AND b.links = gone.links), 0), 0, gone.links
-                 FROM (SELECT fileserver_id, base_id, count(*) AS links, sum(bytes - shared_bytes) AS own_bytes
-                         FROM replicas
+                 FROM (SELECT fileserver_id, base_id, count(*) AS links,
+                              sum(bytes - shared_bytes
+                                  + COALESCE((SELECT l.bytes FROM lfs_sizes l
+                                               WHERE l.repository_id = r.repository_id), 0)) AS own_bytes
+                         FROM replicas r
                         WHERE state IN ('leaving', 'removing')
                         GROUP BY fileserver_id, base_id) AS gone
                UNION ALL
@@ -425,12 +430,40 @@ CREATE VIEW leftover_copies AS
             FROM inventory_drift
            WHERE found = 'untracked') AS c;
 
--- From migrations/0200_evidence.sql.
+-- From migrations/0320_lfs_copies.sql.
 CREATE VIEW lfs_details AS
   SELECT o.repository_id, o.oid, o.bytes, o.state, o.checked_at,
-         (SELECT p.removed_at FROM repositories p WHERE p.id = o.repository_id) IS NOT NULL AS removed
+         (SELECT p.removed_at FROM repositories p WHERE p.id = o.repository_id) IS NOT NULL AS removed,
+         o.replicated
     FROM lfs_objects o
    WHERE EXISTS (SELECT 1 FROM fleet_settings WHERE lfs_store IS NOT NULL);
+
+-- From migrations/0320_lfs_copies.sql.
+CREATE VIEW lfs_gaps AS
+  SELECT g.repository_id, g.fileserver_id, g.oid, g.bytes, g.since,
+         g.fileserver_id NOT IN (SELECT id FROM fileservers
+                                  WHERE health <> 'online' OR empty_since IS NOT NULL) AS online
+    FROM (SELECT m.repository_id, m.fileserver_id, m.oid, m.since,
+                 (SELECT o.bytes FROM lfs_objects o
+                   WHERE o.repository_id = m.repository_id AND o.oid = m.oid
+                     AND o.state || '' = 'intact' AND o.replicated) AS bytes,
+                 (SELECT r.state FROM replicas r
+                   WHERE r.repository_id = m.repository_id AND r.fileserver_id = m.fileserver_id) AS state
+            FROM lfs_missing_copies m) AS g
+   WHERE g.bytes IS NOT NULL AND g.state IN ('live', 'leaving');
+
+-- From migrations/0320_lfs_copies.sql.
+CREATE VIEW lfs_sizes AS
+  SELECT id AS repository_id, lfs_bytes AS bytes
+    FROM repositories
+   WHERE lfs_bytes > 0 AND EXISTS (SELECT 1 FROM fleet_settings WHERE lfs_store = 'fileservers');
+
+-- From migrations/0320_lfs_copies.sql.
+CREATE VIEW lfs_unmoved AS
+  SELECT o.repository_id, o.oid, o.bytes
+    FROM fleet_settings s
+   CROSS JOIN lfs_objects o
+   WHERE s.lfs_store = 'fileservers' AND NOT o.replicated AND o.state <> 'purged';
 
 -- From migrations/0100_baseline/views.sql.
 -- A superset of the repositories that violate a placement goal, computed from indexes alone.
@@ -707,7 +740,7 @@ CREATE VIEW restriction_zones AS
     FROM (SELECT CAST(0 AS BIGINT) AS id UNION ALL SELECT id FROM restrictions) AS s
    WHERE EXISTS (SELECT 1 FROM racks WHERE zone IS NOT NULL);
 
--- From migrations/0100_baseline/views.sql.
+-- From migrations/0320_lfs_copies.sql.
 -- The zones in which one more replica would leave a repository with better diversity after the trim.
 -- improves is 'zones' or 'racks'. A repository with a forbidden replica has no row, because the
 -- rule's move comes first.
@@ -737,7 +770,9 @@ CREATE VIEW spread_options AS
                                 WHERE v.restriction_id = p.restriction_id AND v.fileserver_id = f.id),
                               NOT EXISTS (SELECT 1 FROM restriction_verdicts v
                                            WHERE v.restriction_id = p.restriction_id)))) AS utilization
-    FROM repositories p
+    FROM (SELECT o.id, o.restriction_id, o.replication_factor,
+                 o.bytes + COALESCE((SELECT l.bytes FROM lfs_sizes l WHERE l.repository_id = o.id), 0) AS bytes
+            FROM repositories o) AS p
    CROSS JOIN (SELECT 'zones' AS improves UNION ALL SELECT 'racks') AS a
    CROSS JOIN (SELECT DISTINCT COALESCE(zone, '') AS zone FROM racks
                 WHERE id IN (SELECT rack_id FROM fileservers WHERE accepts_replicas)) AS z

@@ -36,6 +36,7 @@ const FULL_SCAN_ALLOWLIST: &[(&str, &str)] = &[
     ("goals::all_repositories_removed", "stops at the first repository that is not removed"),
     ("webhook_events::opened", "reads a limited number of the newest findings"),
     ("history::", "batches use a limit that the generic plan does not know"),
+    ("lfs::has_replicated", "run when the store changes; stops at the first replicated object"),
     ("report::backlog::by_fileserver", "counts the backlog"),
     ("report::backlog::counts", "counts the backlog"),
     ("report::backlog::ids", "pages through the findings that an operator selected"),
