@@ -9,7 +9,7 @@
 -- objects of a former external store. `progress` shows that new gaps are not the old ones.
 SELECT repository_id, 120 AS priority, CAST(sum(bytes) AS BIGINT) AS bytes,
        count(*) + max(since) AS progress,
-       'LFS objects: ' || count(CASE WHEN since > 0 THEN 1 END) || ' copies missing, '
+       'LFS copies: ' || count(CASE WHEN since > 0 THEN 1 END) || ' missing, '
            || count(CASE WHEN since = 0 THEN 1 END) || ' to move' AS reason
   FROM (SELECT repository_id, bytes, since FROM lfs_gaps WHERE online
         UNION ALL

@@ -37,10 +37,11 @@ CREATE OR REPLACE VIEW lfs_details AS
 ---
 --- - `oid`, `bytes`: the object's SHA-256 hash and size
 --- - `since`: when the copy was first missed
---- - `online`: whether the fileserver is online
+--- - `online`: whether the fileserver is online, with the storage root that it should have
 CREATE VIEW lfs_gaps AS
   SELECT g.repository_id, g.fileserver_id, g.oid, g.bytes, g.since,
-         g.fileserver_id NOT IN (SELECT id FROM fileservers WHERE health <> 'online') AS online
+         g.fileserver_id NOT IN (SELECT id FROM fileservers
+                                  WHERE health <> 'online' OR empty_since IS NOT NULL) AS online
     FROM (SELECT m.repository_id, m.fileserver_id, m.oid, m.since,
                  (SELECT o.bytes FROM lfs_objects o
                    WHERE o.repository_id = m.repository_id AND o.oid = m.oid

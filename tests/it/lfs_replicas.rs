@@ -282,6 +282,7 @@ fn a_refused_lfs_upload_says_why_and_leaves_nothing_behind() {
     let longer = [large.as_slice(), b"x"].concat();
     assert_eq!(fleet.transfer(&longer, Some(large.clone()), "").0, 400);
     assert_eq!(fleet.transfer(&large[1..], Some(large.clone()), "").0, 400);
+    assert_eq!(fleet.transfer(&large[..1_000], Some(large.clone()), "").0, 400);
 
     commit(&fleet.source, "huge.bin", &vec![7; 50 << 20]);
     let url = clone_url(&fleet.up, "site");
@@ -322,5 +323,26 @@ fn replicated_lfs_objects_outlast_the_database_and_return_from_a_backup() {
         let sql = "SELECT oid FROM lfs_details WHERE state = 'intact' AND replicated";
         output_text(&fleet.up.run(&["sql", sql, "--output", "json"])).contains(&oid(b"fresh"))
     });
+    fleet.assert_clones("site");
+}
+
+#[test]
+#[ignore = "runs with --full"]
+fn a_move_from_an_unmounted_lfs_store_fails_and_its_objects_return_once_it_is_mounted() {
+    let parent = tempfile::tempdir().unwrap();
+    let store = parent.path().join("store");
+    let unmounted = parent.path().join("unmounted");
+    fs::create_dir(&store).unwrap();
+    let settings = [("TRUED_LFS__URL", store.to_str().unwrap())];
+    let Some(fleet) = Fixture::start_with("3", &settings) else { return };
+    fs::rename(&store, &unmounted).unwrap();
+    fs::create_dir(&store).unwrap();
+    let moved = fleet.up.run(&["lfs", "store", "fileservers", "--reason", "x", "--yes", "--wait"]);
+    assert_eq!(moved.status.code(), Some(3), "{}", output_text(&moved));
+
+    fs::rename(unmounted.join("lfs"), store.join("lfs")).unwrap();
+    fleet.run("repo scrub site");
+    fleet.wait_for_copies("site", &large());
+    fleet.wait("no object is lost", || !fleet.states().contains("lost"));
     fleet.assert_clones("site");
 }

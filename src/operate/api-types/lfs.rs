@@ -71,6 +71,8 @@ pub struct LfsStoreStatus {
     pub bytes_left: ByteSize,
     /// Repositories that the move has yet to compare with the external store.
     pub repositories_left: i64,
+    /// Whether any object has no intact copy. The former store may then still be needed.
+    pub has_lost_objects: bool,
     /// Whether the move cannot end before a recovery of the database has been approved.
     pub awaits_recovery: bool,
 }

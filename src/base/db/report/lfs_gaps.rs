@@ -27,25 +27,25 @@ pub(super) async fn risks(db: &Database) -> Result<LfsRisks> {
            GROUP BY repository_id, oid
         ),
         worst AS MATERIALIZED (
-          SELECT o.repository_id,
+          SELECT w.repository_id,
                  (SELECT p.replication_factor
                     FROM repositories p
-                   WHERE p.id = o.repository_id AND p.removed_at IS NULL) AS factor,
+                   WHERE p.id = w.repository_id AND p.removed_at IS NULL) AS factor,
                  (SELECT count(*)
                     FROM replicas r
-                   WHERE r.repository_id = o.repository_id
+                   WHERE r.repository_id = w.repository_id
                      AND r.state IN ('live', 'leaving')
-                     AND r.fileserver_id NOT IN (SELECT id FROM unreachable)) - o.gaps AS copies,
+                     AND r.fileserver_id NOT IN (SELECT id FROM unreachable)) - w.gaps AS copies,
                  (SELECT count(*)
                     FROM replicas r
-                   WHERE r.repository_id = o.repository_id
+                   WHERE r.repository_id = w.repository_id
                      AND r.state IN ('live', 'leaving')
                      AND r.fileserver_id + 0 IN (SELECT id
                                                    FROM unreachable
                                                   WHERE is_awaited)) AS awaited
             FROM (SELECT repository_id, max(gaps) AS gaps
                     FROM by_object
-                   GROUP BY repository_id) AS o
+                   GROUP BY repository_id) AS w
         )
         SELECT g.copies, g.total,
                (SELECT name FROM repositories WHERE id = g.first_id),

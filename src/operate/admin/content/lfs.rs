@@ -209,7 +209,7 @@ pub async fn purge(
 
     let change = Change::new(&admin.db, &operator.name, Some(reason), request.dry_run);
     let preview = format!(
-        "{objects} of {name} would be permanently deleted from the LFS store and from all of \
+        "{objects} of {name} would be permanently deleted from its storage and from all of \
          the repository's backups, and could never be pushed to it again. Pointer files, \
          clones and other repositories would not change{forks}"
     );

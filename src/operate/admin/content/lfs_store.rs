@@ -38,6 +38,7 @@ pub async fn show(admin: &Admin) -> Result<LfsStoreStatus, AdminError> {
         objects_left: left.objects,
         bytes_left: left.bytes,
         repositories_left: left.repositories,
+        has_lost_objects: choice::has_lost(db).await?,
         awaits_recovery: is_moving && recovery_hold::current(db).await?.is_some(),
     })
 }
@@ -52,7 +53,7 @@ pub async fn set(
     gate::check_configurable(admin).await?;
     let old = choice::read(&admin.db).await?;
     let decision = match request.store {
-        LfsStoreTarget::Fileservers => to_fileservers(admin, &old).await?,
+        LfsStoreTarget::Fileservers => to_fileservers(&admin.db, &old).await?,
         LfsStoreTarget::Off => to_off(&admin.db, &old).await?,
     };
     let (new, preview, message) = match decision {
@@ -85,21 +86,10 @@ enum Decision {
     Replace { new: StoreChoice, preview: String, message: String },
 }
 
-async fn to_fileservers(admin: &Admin, old: &StoreChoice) -> Result<Decision, AdminError> {
-    let db = &admin.db;
+async fn to_fileservers(db: &Database, old: &StoreChoice) -> Result<Decision, AdminError> {
     let Unmoved { objects: count, bytes, .. } = choice::unmoved(db).await?;
     let objects = format!("{} ({})", format_count(count, "LFS object"), format_rounded_size(bytes));
     Ok(match old {
-        // The store may have been unmounted during the move, and so have looked empty.
-        StoreChoice::Fileservers { former: Some(url) }
-            if admin.lfs.is_some() && choice::has_lost(db).await? =>
-        {
-            Decision::Replace {
-                new: StoreChoice::Moving { from: url.clone() },
-                preview: format!("{url} would be searched again for the lost LFS objects"),
-                message: format!("searching {url} for the lost LFS objects; {FOLLOW_MOVE}"),
-            }
-        }
         StoreChoice::Fileservers { .. } => {
             Decision::Keep("LFS objects are already stored on the fileservers".to_owned())
         }

@@ -43,7 +43,7 @@ pub struct StoreArgs {
     /// Skip the confirmation prompt.
     #[arg(long)]
     pub yes: bool,
-    /// Wait until the move has ended.
+    /// Wait until the move has ended. Exits with 3 if objects are lost.
     #[arg(long, conflicts_with = "dry_run")]
     pub wait: bool,
     /// Stop waiting after this time, with exit code 6. The move continues.
@@ -83,7 +83,8 @@ pub async fn run(global: &GlobalArgs, command: LfsCommand) -> anyhow::Result<Exi
         client.call(GetLfsStore).await?
     };
     output::print_value(global.output, &status, || render(&status))?;
-    Ok(Exit::Done)
+    let is_incomplete = args.wait && status.url.is_some() && status.has_lost_objects;
+    Ok(if is_incomplete { Exit::Open } else { Exit::Done })
 }
 
 async fn change(
@@ -130,6 +131,10 @@ fn render(status: &LfsStoreStatus) -> String {
             format!("moving from {url} to the fileservers: {}", render_progress(status))
         }
         LfsStoreState::Fileservers if url.is_empty() => "fileservers".to_owned(),
+        LfsStoreState::Fileservers if status.has_lost_objects => format!(
+            "fileservers: the move from {url} has ended, but objects are lost. If that store has \
+             them, keep lfs.url, mount the store and run `trued repo scrub NAME`"
+        ),
         LfsStoreState::Fileservers => {
             format!("fileservers: the move from {url} has ended, and lfs.url can be unset")
         }

@@ -80,11 +80,13 @@ pub(super) async fn hand_over(
     mut others: Vec<FileserverId>,
     needed: usize,
 ) -> Result<Vec<FileserverId>, StepOutcome> {
-    if !ctx.has_lfs_copies(snapshot) {
+    let leaving = ctx.destination_id();
+    // Nothing is deleted from a disk that is not mounted. If it returns, its replicas are orphans.
+    let is_empty = snapshot.fileservers.get(&leaving).is_some_and(|row| row.empty_since.is_some());
+    if is_empty || !ctx.has_lfs_copies(snapshot) {
         return Ok(others);
     }
     ctx.resume_pushes().await;
-    let leaving = ctx.destination_id();
     let mut lfs = RepositoryLfs::load(ctx.worker, ctx.repository, ctx.control).await?;
     let mut survey = Survey::take(ctx.step_context(), &mut lfs).await?;
     survey.set_background(ctx.is_background());

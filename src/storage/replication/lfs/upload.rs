@@ -15,7 +15,7 @@ use trued_model::ByteSize;
 use trued_model::humanize::format_size;
 use trued_model::id::FileserverId;
 use trued_model::lfs::LfsObject;
-use trued_model::refusal::Refusal;
+use trued_model::refusal::{Refusal, RefusalKind};
 use trued_model::storage_limit;
 use trued_model::wire::lfs::StoredCopy;
 use trued_model::wire::{RpcErrorCode, calls};
@@ -64,12 +64,18 @@ impl Delivery<'_> {
             return StoreError::Mismatch(rejection.message.clone()).into();
         }
         tracing::warn!(oid = %object.oid, errors = ?self.failed, "too few replicas stored an LFS object");
-        let reason = if rejections().any(|error| error.code == RpcErrorCode::DiskFull) {
-            format!("the fileservers have no disk space for {}", format_size(object.size))
-        } else {
-            format!("it needs {needed} replicas, and fewer are available; try again later")
-        };
-        Refusal::unavailable(format!("the object was not stored: {reason}")).into()
+        // No retry helps then, and a disk that is really full has a health code of its own.
+        if rejections().filter(|error| error.code == RpcErrorCode::DiskFull).count() >= needed {
+            let size = format_size(object.size);
+            let reason =
+                format!("the object was not stored: the fileservers have no disk space for {size}");
+            return Refusal::new(RefusalKind::OverLimit, reason).into();
+        }
+        Refusal::unavailable(format!(
+            "the object was not stored: it needs {needed} replicas that are available and have disk \
+             space; try again later"
+        ))
+        .into()
     }
 }
 
@@ -150,7 +156,8 @@ impl LfsReplicas {
         // A client that is still sending would see a broken connection instead of the error.
         drop(uploads);
         if !is_sent {
-            let _ = tokio::time::timeout(STALL_TIMEOUT, sending).await;
+            let result = tokio::time::timeout(STALL_TIMEOUT, sending).await;
+            delivery.bad_body = result.ok().and_then(Result::err).and_then(body_error);
         }
         delivery
     }

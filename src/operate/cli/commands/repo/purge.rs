@@ -138,7 +138,7 @@ pub(super) async fn run_lfs(global: &GlobalArgs, args: PurgeLfsArgs) -> anyhow::
 
 fn render_lfs(name: &str, progress: &PurgeLfsResponse) -> String {
     let Some(error) = &progress.error else {
-        return format!("{name}: the LFS objects were deleted from the LFS store and the backups");
+        return format!("{name}: the LFS objects were deleted from its storage and its backups");
     };
     format!(
         "{name}: not finished; a store may still have {}\n  the last attempt failed: {error}\n  \

@@ -12,12 +12,12 @@ use trued_model::grant::Endpoint;
 use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::lfs::{LfsObject, LfsOid};
 use trued_model::wire::lfs::{CopyLfsRequest, LfsCopy, LfsSelection};
-use trued_model::wire::{calls, scope};
+use trued_model::wire::{RpcErrorCode, calls, scope};
 use trued_object_store::StoreError;
 use trued_object_store::lfs::LfsDirectory;
 use trued_rpc::{AgentClient, CallError};
 
-use crate::outcome::StepOutcome;
+use crate::outcome::{StepOutcome, rpc_error_code};
 use crate::steps::StepContext;
 use crate::steps::progress::{progress_reporter, report_phase};
 
@@ -39,6 +39,7 @@ pub(super) struct Holder {
     pub(super) id: FileserverId,
     pub(super) endpoint: Endpoint,
     pub(super) role: Role,
+    /// Also true while its root is empty, which may be a disk that is not mounted.
     pub(super) is_offline: bool,
     /// Whether the fileserver counts towards the replication factor.
     pub(super) counts: bool,
@@ -79,7 +80,7 @@ impl Holders {
                 id: row.id,
                 endpoint: row.endpoint(),
                 role: if is_replica { Role::Replica } else { Role::Leftover },
-                is_offline,
+                is_offline: is_offline || row.empty_since.is_some(),
                 counts: row.counts_for_replication,
                 replica: replica.cloned(),
             });
@@ -217,12 +218,20 @@ impl<'a> Agents<'a> {
 
 fn reachable(holder: &Holder) -> Result<&Endpoint, StepOutcome> {
     if holder.is_offline {
-        return Err(StepOutcome::Unavailable(format!("{} is offline", holder.endpoint.name)));
+        return Err(StepOutcome::Unavailable(format!(
+            "{} is offline or empty",
+            holder.endpoint.name
+        )));
     }
     Ok(&holder.endpoint)
 }
 
 /// Blames no source, because a bad LFS object says nothing about a replica's Git data.
 pub(super) fn outcome(error: CallError) -> StepOutcome {
+    if rpc_error_code(&error) == Some(RpcErrorCode::NotFound) {
+        return StepOutcome::Unavailable(
+            "a replica must be rebuilt before it can take LFS objects".into(),
+        );
+    }
     StepOutcome::from_rpc_error(error, None)
 }

@@ -29,7 +29,7 @@ pub(super) async fn run(
 ) -> StepResult {
     let former = match former.map(|store| store.directory(lfs.id)) {
         Some(former) => lfs.compare_external(&former).await.map(|listing| Some((former, listing))),
-        None => Ok(None),
+        None => Ok(left_store(step, &lfs).await),
     };
     let others = [&former, &backup];
     let is_listed = others.iter().all(|store| store.is_ok());
@@ -72,7 +72,7 @@ pub(super) async fn run(
     survey.finish(is_moving || !purging.is_empty())?;
     lfs::record_comparison(lfs.db(), lfs.id).await?;
     let message = format!(
-        "{} compared: {} copies made, {} lost, {} purged",
+        "{} compared: {} copied, {} lost, {} purged",
         format_count(lfs.records.len(), "LFS object"),
         survey.copies_made,
         lost.len(),
@@ -80,6 +80,18 @@ pub(super) async fn run(
     );
     survey.require_copies(&lost)?;
     Ok(StepOutcome::Succeeded { message, bytes })
+}
+
+/// Returns the store that the fleet has left, if it may still have a lost object. It may have
+/// looked empty during the move because it was not mounted.
+async fn left_store(
+    step: StepContext<'_>,
+    lfs: &RepositoryLfs<'_>,
+) -> Option<(LfsDirectory, LfsListing)> {
+    let has_lost = lfs.records.values().any(|record| record.state == LfsState::Lost);
+    let directory = step.worker.stores.lfs.as_ref().filter(|_| has_lost)?.directory(lfs.id);
+    let listing = directory.list().await.ok()?;
+    Some((directory, listing))
 }
 
 /// Records the objects that are lost, and those that no longer are.
