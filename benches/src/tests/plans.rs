@@ -58,6 +58,8 @@ const POSTGRES_SCAN_ALLOWLIST: &[(&str, &str)] = &[
     ("disk_replacement::last_replicas", "run on demand; reads every repository of a fileserver"),
     ("drains::already_stored", "the generic plan assumes ten fileservers, a tenth of the fleet"),
     ("drains::compute_totals", "the generic plan assumes ten fileservers, a tenth of the fleet"),
+    ("lfs::count_unmoved", "run on demand; counts what may be all objects"),
+    ("lfs::recover_moved", "run in a recovery; updates what may be all objects"),
     ("report::backlog::list", "reads in order of urgency, up to a limit"),
     ("report::traffic::heaviest", "the generic plan assumes a window of a third of the table"),
 ];

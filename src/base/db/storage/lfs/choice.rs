@@ -13,10 +13,12 @@ use crate::{Database, Result};
 /// The value of `fleet_settings.lfs_store` that is no URL.
 const FILESERVERS: &str = "fileservers";
 
+/// `ORDER BY` forces the index, even while the statistics still say that most objects are unmoved.
 const READ: &str = r"/* lfs::read_choice */
     SELECT lfs_store, lfs_former_store,
            CASE WHEN lfs_former_store IS NULL THEN FALSE
-                ELSE lfs_suspect_since > 0 OR EXISTS (SELECT 1 FROM lfs_unmoved) END
+                ELSE lfs_suspect_since > 0
+                  OR (SELECT repository_id FROM lfs_unmoved ORDER BY 1 LIMIT 1) IS NOT NULL END
       FROM fleet_settings
      WHERE id = 1";
 
@@ -136,7 +138,7 @@ pub async fn finish_move(db: &Database) -> Result<()> {
            AND lfs_former_store IS NOT NULL
            AND lfs_suspect_since > 0
            AND recovery_hold IS NULL
-           AND NOT EXISTS (SELECT 1 FROM lfs_unmoved)
+           AND (SELECT repository_id FROM lfs_unmoved ORDER BY 1 LIMIT 1) IS NULL
            AND NOT EXISTS (SELECT 1
                              FROM repositories
                             WHERE lfs_verified_at < fleet_settings.lfs_suspect_since
