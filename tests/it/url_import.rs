@@ -76,7 +76,7 @@ fn imports_carry_refs_head_and_lfs_objects_from_paths_http_and_ssh() {
     let path = source.to_str().unwrap();
 
     fleet.run_ok(&["lfs", "store", "off", "--yes", "--reason", "a test"]);
-    expect(&mut import(&fleet, &[path]), 1, "Git LFS is off");
+    expect(&mut import(&fleet, &[path]), 1, "Git LFS is not enabled");
     assert!(!expect(&mut import(&fleet, &[path, "--skip-lfs"]), 0, "skipped").contains("LFS"));
 
     fleet.environment.push(("TRUED_LFS__URL".to_owned(), root.join("store").display().to_string()));

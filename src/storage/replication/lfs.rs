@@ -36,7 +36,7 @@ pub enum LiveStore {
 #[derive(Debug, thiserror::Error)]
 pub enum LfsError {
     #[error(
-        "Git LFS is off in this fleet; an admin can turn it on with `trued lfs store fileservers`"
+        "Git LFS is not enabled on this server; an admin must run `trued lfs store fileservers`"
     )]
     Off,
     /// This process's `lfs.url` is not the fleet's choice. The message names both.

@@ -59,6 +59,14 @@ const ROUTES: &str = "\
     POST /v1/repositories/{id}/read-failures read
     POST /v1/repositories/{id}/inspect read
     POST /v1/repositories/{id}/lfs-pointers read
+    POST /v1/repositories/{id}/lfs/list read
+    GET /v1/repositories/{id}/lfs/objects/{oid} read
+    PUT /v1/repositories/{id}/lfs/objects/{oid} push
+    POST /v1/repositories/{id}/lfs/discard push
+    POST /v1/repositories/{id}/lfs/link import
+    POST /v1/repositories/{id}/lfs/check verify
+    POST /v1/repositories/{id}/lfs/copy repair
+    POST /v1/repositories/{id}/lfs/purge repair
     GET /v1/repositories/{id}/pushes/{ingest}/git/info/refs read
     POST /v1/repositories/{id}/pushes/{ingest}/git/git-upload-pack read";
 

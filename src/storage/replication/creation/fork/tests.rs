@@ -225,6 +225,7 @@ async fn only_the_lfs_objects_that_the_history_refers_to_come_along() {
     let directory = tempfile::tempdir().unwrap();
     let url = StoreUrl::Directory(directory.path().to_owned());
     let store = LfsStore::new(Store::open(&url, &TrustedRoots::default()).unwrap(), "fleet");
+    trued_db::storage::lfs::choice::choose_external(db, &url.to_string()).await.unwrap();
     for content in [REACHED, b"force-pushed away".as_slice()] {
         let Digest { sha256: oid, size } = Digest::of(content);
         let body = Box::pin(futures::stream::iter([Ok(Bytes::from_static(content))]));
