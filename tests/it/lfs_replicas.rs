@@ -275,7 +275,10 @@ fn a_refused_lfs_upload_says_why_and_leaves_nothing_behind() {
     };
     let large = large();
     let before = files(&fleet.up.data().join("fileservers"), "");
-    let is_lfs = |path: &PathBuf| path.to_string_lossy().contains("/lfs");
+    // An agent saves its counts some time after the fixture's own uploads.
+    let is_lfs = |path: &PathBuf| {
+        path.to_string_lossy().contains("/lfs") && !path.ends_with("lfs-counts.json")
+    };
 
     let (status, text) = fleet.transfer(b"right", Some(b"wrong".to_vec()), "");
     assert!(status == 400 && String::from_utf8_lossy(&text).contains("SHA-256"), "{status}");
