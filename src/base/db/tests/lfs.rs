@@ -1,5 +1,7 @@
 //! Tests that a late check never undoes an upload or a purge, and that uploads and removals agree.
 
+use std::time::Duration;
+
 use trued_model::ByteSize;
 use trued_model::digest::Digest;
 use trued_model::id::RepositoryId;
@@ -7,7 +9,10 @@ use trued_model::lfs::{LfsObject, LfsState};
 use trued_model::write_gate::{LfsWrite, Purge};
 
 use super::{fileservers, on_each_engine, repository};
+use super::query_i64;
 use crate::Database;
+use crate::engine::transaction::Tx;
+use crate::policy::fleet_settings;
 use crate::storage::lfs::copies::{self, RecordedUpload};
 use crate::storage::lfs::{self, LfsRecord};
 use crate::storage::removals::{self, RemovalDecision};
@@ -66,4 +71,30 @@ on_each_engine! {
         assert!(!lfs::record_stored(db, permit(LfsWrite::Add, id), "x", ByteSize::new(1)).await.unwrap());
         assert_eq!(record(db, id).await.state, LfsState::Purging, "the new copy must be deleted");
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_upload_waits_for_a_change_of_the_store_that_has_not_seen_it() {
+    let Some(scratch) = crate::testing::postgres().await else { return };
+    let db = scratch.database();
+    let on = fileservers(db, 3).await;
+    let id = repository(db, "r", 3, &on).await.id;
+    let Digest { sha256: oid, size } = Digest::of(b"x");
+
+    // As `choice::replace` after it has found no object.
+    let mut change = Tx::begin(db).await.unwrap();
+    fleet_settings::lock(&mut change).await.unwrap();
+    change.query("UPDATE fleet_settings SET lfs_store = NULL").execute().await.unwrap();
+    let commit = async {
+        let has_arrived = r"
+            SELECT (SELECT count(*) FROM lfs_objects) + count(*)
+              FROM pg_stat_activity
+             WHERE datname = current_database() AND wait_event_type = 'Lock'";
+        while query_i64(db, has_arrived).await == 0 {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        change.commit().await.unwrap();
+    };
+    let upload = copies::record_upload(db, permit(LfsWrite::Add, id), LfsObject { oid, size }, &on);
+    assert_eq!(tokio::join!(upload, commit).0.unwrap(), RecordedUpload::NoQuorum);
 }

@@ -47,6 +47,7 @@ async fn try_record_upload(
     object: LfsObject,
     holders: &Ids,
 ) -> Result<RecordedUpload> {
+    // The lock orders this with a change of the store, which looks for objects under its own.
     let count = r"/* lfs::count_holders */
         SELECT p.voter_count,
                (SELECT count(*)
@@ -58,7 +59,10 @@ async fn try_record_upload(
                EXISTS (SELECT 1 FROM lfs_missing_copies WHERE repository_id = $1 AND oid = $3)
           FROM repositories p
          WHERE p.id = $1
-           AND EXISTS (SELECT 1 FROM fleet_settings WHERE lfs_store = 'fileservers')";
+           AND EXISTS (SELECT 1
+                         FROM fleet_settings
+                        WHERE lfs_store = 'fileservers'
+                         {FOR KEY SHARE})";
     let found = r"/* lfs::clear_uploaded */
         DELETE FROM lfs_missing_copies
          WHERE repository_id = $1 AND fileserver_id + 0 {IN $2} AND oid = $3";
