@@ -270,8 +270,9 @@ pub async fn count_loss(
 }
 
 /// Returns names with their availability without `lost`, as `repository_redundancy` defines it, or
-/// with `None` if the write quorum survives. So that each repository counts once, it is returned
-/// only if `fileserver` has the lowest ID among the lost holders of its current copies.
+/// with `None` if the write quorum survives. Losing the last copy of an LFS object counts as being
+/// unavailable. So that each repository counts once, it is returned only if `fileserver` has the
+/// lowest ID among the lost holders of its current copies.
 async fn after_loss(
     db: &Database,
     ids: &[RepositoryId],
@@ -281,6 +282,19 @@ async fn after_loss(
     let sql = r"/* report::availability::after_loss */
         SELECT p.name,
                (SELECT CASE WHEN count(*) = 0 THEN 'unavailable'
+                            WHEN EXISTS (
+                                   SELECT 1
+                                     FROM lfs_gaps g
+                                    WHERE g.repository_id = p.id
+                                    GROUP BY g.oid
+                                   HAVING count(*) < p.voter_count
+                                      AND count(*) FILTER (WHERE g.fileserver_id {NOT IN $2})
+                                          = (SELECT count(*)
+                                               FROM replicas r
+                                              WHERE r.repository_id = p.id
+                                                AND r.fileserver_id {NOT IN $2}
+                                                AND r.state IN ('live', 'leaving')))
+                            THEN 'unavailable'
                             WHEN count(*) - count(l.version) <= p.voter_count / 2
                             THEN 'read-only' END
                   FROM healthy_replicas h
@@ -295,7 +309,9 @@ async fn after_loss(
                        FROM replicas r
                       WHERE r.repository_id = p.id
                         AND r.fileserver_id {IN $2}
-                        AND r.in_sync
+                        AND (r.in_sync OR EXISTS (SELECT 1
+                                                    FROM lfs_missing_copies m
+                                                   WHERE m.repository_id = p.id))
                         AND r.state IN ('live', 'leaving'))";
     db.read(sql).bind(Ids::of(ids)).bind(Ids::of(lost)).bind(fileserver).fetch_all().await
 }

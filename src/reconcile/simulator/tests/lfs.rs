@@ -1,6 +1,8 @@
 //! Tests of plans for a repository whose replicas store LFS objects.
 
-use super::{Fleet, ON_FS_1, counts, factor, fleet, rule};
+use trued_model::simulation::Scenario;
+
+use super::{Fleet, ON_FS_1, counts, factor, fleet, names, rule};
 
 const LFS_BYTES: u64 = 50 << 30;
 
@@ -46,4 +48,21 @@ async fn missing_copy_does_not_block_a_removal() {
     let report = fleet.plan(&[rule("not-first", ON_FS_1)]).await;
     assert_eq!(counts(&report), [0, 1, 0], "{report:#?}");
     assert!(report.blocked.is_empty(), "{report:#?}");
+}
+
+#[tokio::test]
+async fn losing_the_last_copy_of_an_object_is_data_loss() {
+    let fleet = fleet_with_lfs().await;
+    let miss = r"
+        INSERT INTO lfs_missing_copies (repository_id, oid, fileserver_id, since)
+        SELECT repository_id, oid, fileserver_id, 1
+          FROM lfs_objects JOIN replicas USING (repository_id)
+         WHERE fileserver_id <> 1";
+    fleet.fixture.execute(miss).await;
+    let lost = async |name| {
+        fleet.what_if(Scenario { lose: names(&[name]), ..Scenario::default() }).await.lost.count
+    };
+    assert_eq!((lost("fs-1").await, lost("fs-2").await), (1, 0));
+    fleet.fixture.execute("UPDATE replicas SET in_sync = FALSE WHERE fileserver_id = 1").await;
+    assert_eq!(lost("fs-1").await, 1, "a replica that is behind still has its objects");
 }
