@@ -5,6 +5,8 @@
 //! so short operations must be repeated.
 
 use crate::statistics;
+use nix::time::{ClockId, clock_getcpuclockid};
+use nix::unistd::Pid;
 use std::time::Duration;
 use trued_db::{Database, Result};
 use trued_model::ByteSize;
@@ -111,8 +113,10 @@ pub(crate) fn read_memory_bytes(pid: &str, key: &str) -> ByteSize {
 struct Process {
     pid: u32,
     parent: u32,
-    /// Includes exited threads and reaped descendants.
-    cpu_time: Duration,
+    /// CPU time, including that of exited threads.
+    own: Duration,
+    /// CPU time of reaped descendants.
+    reaped: Duration,
 }
 
 fn processes() -> Vec<Process> {
@@ -121,8 +125,8 @@ fn processes() -> Vec<Process> {
     let read = |pid: u32| {
         let fields = read_stat(&pid.to_string(), "")?;
         let parent = u32::try_from(*fields.get(PARENT_PID)?).ok()?;
-        let cpu_time = sum_ticks(&fields, OWN_TICKS) + sum_ticks(&fields, REAPED_TICKS);
-        Some(Process { pid, parent, cpu_time })
+        let [own, reaped] = [OWN_TICKS, REAPED_TICKS].map(|at| sum_ticks(&fields, at));
+        Some(Process { pid, parent, own, reaped })
     };
     pids.filter_map(read).collect()
 }
@@ -138,7 +142,10 @@ pub(crate) fn tree_cpu_time(root: u32) -> Duration {
     let mut pending: Vec<_> = others.extract_if(.., |process| process.pid == root).collect();
     let mut total = Duration::ZERO;
     while let Some(process) = pending.pop() {
-        total += process.cpu_time;
+        // A clock counts nanoseconds, which a request of a few milliseconds needs.
+        let clock = clock_getcpuclockid(Pid::from_raw(process.pid.cast_signed()));
+        let own = clock.and_then(ClockId::now).map_or(process.own, Duration::from);
+        total += own + process.reaped;
         pending.extend(others.extract_if(.., |child| child.parent == process.pid));
     }
     total

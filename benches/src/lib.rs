@@ -2,7 +2,7 @@
 //!
 //! The `trued-bench` binary ([`cli`]) runs them and prints their results. Benchmarks write only to
 //! synthetic fleets and reject a database that contains anything else. `content`, `forks`, `herd`,
-//! `pushes`, `routing` and `small-repositories` instead start real processes in a temporary
+//! `pushes`, `reads`, `routing` and `small-repositories` instead start real processes in a temporary
 //! directory.
 
 pub mod agents;

@@ -1,10 +1,11 @@
-//! Measures pushes, fetches and clones on three replicas, beside one stock Git server.
+//! Measures pushes on three replicas, beside one stock Git server.
 //!
 //! Each scenario starts a new fleet with `trued up` and a new stock server. Both receive the same
 //! commits from the same clients. Clients and servers share the machine's CPUs.
 
 mod delay;
 mod prepared;
+pub mod reads;
 mod stock;
 mod sustained;
 pub(crate) mod writers;
@@ -22,9 +23,8 @@ use std::time::{Duration, Instant};
 use stock::StockServer;
 use tempfile::TempDir;
 use trued_db::Database;
-use trued_model::ByteSize;
 use trued_model::settings::value;
-use writers::{Remote, Writers, add_data, create_repository, git};
+use writers::{Remote, Writers, create_repository, git};
 
 const FILESERVERS: u8 = 3;
 const WRITERS: u32 = 16;
@@ -32,8 +32,6 @@ const WRITERS: u32 = 16;
 const ROUNDS: u32 = 4;
 /// Time for the work that a server does after its last response, such as merging packs.
 pub(crate) const SETTLE_TIME: Duration = Duration::from_millis(50);
-/// Limit on the samples of the `clone` scenario.
-const MAX_CLONES: u32 = 9;
 const FEW_REFS: u32 = 10;
 const ROUND_TRIP: Duration = Duration::from_millis(20);
 /// Time after which latency sampling stops early, once it has [`MIN_SAMPLES`].
@@ -50,10 +48,6 @@ pub enum Scenario {
     Writers,
     /// Rate and server CPU time of 16 writers on their own repositories.
     Spread,
-    /// Median latency and server CPU time of fetching a commit that was just pushed.
-    Fetch,
-    /// Median latency and server CPU time of a clone that the fetch cache cannot serve.
-    Clone,
     /// Median latency with many hidden refs and with ten.
     HiddenRefs,
     /// Rates of 16 writers and of one, with a 20 ms round trip to the agents.
@@ -72,13 +66,10 @@ pub struct Sizes {
     #[arg(long, default_value_t = 320, value_parser = clap::value_parser!(u32).range(64..=100_000))]
     #[arg(value_name = "N")]
     pub pushes: u32,
-    /// Pushes by a single writer, and fetches. The `hidden-refs` scenario stops after 30 seconds.
+    /// Pushes by a single writer. The `hidden-refs` scenario stops after 30 seconds.
     #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     #[arg(value_name = "N")]
     pub samples: u32,
-    /// Incompressible data in the repository of the `clone` scenario.
-    #[arg(long, default_value = "10MB", value_parser = value::size, value_name = "SIZE")]
-    pub clone_size: ByteSize,
     /// Hidden refs in the `hidden-refs` scenario.
     #[arg(long, default_value_t = 1_000_000)]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=10_000_000), value_name = "N")]
@@ -135,8 +126,6 @@ pub async fn measure(
         Scenario::Latency => latency(&servers, sizes.samples).await,
         Scenario::Writers => one_repository(&servers, sizes.pushes).await,
         Scenario::Spread => many_repositories(&servers, sizes.pushes).await,
-        Scenario::Fetch => reads(&servers, Read::Fetch, &servers.urls, sizes.samples).await,
-        Scenario::Clone => clones(&servers, sizes).await,
         Scenario::HiddenRefs => hidden_refs(&servers, sizes).await,
         Scenario::RoundTrip => round_trip(&servers, sizes).await,
         Scenario::Sustained => sustained::measure(&servers, "sustained", 1, sizes.duration).await,
@@ -153,17 +142,29 @@ struct Servers {
     fleet: LocalFleet,
     database: CpuClock,
     stock: StockServer,
-    /// Clone URLs of a repository with one commit and [`FEW_REFS`] hidden refs.
+    /// Clone URLs of the same repository.
     urls: [String; 2],
 }
 
 impl Servers {
+    /// Starts with a repository of one commit and [`FEW_REFS`] hidden refs.
     async fn start(program: &Path, db: &Database) -> anyhow::Result<Self> {
         let stock = StockServer::start().await?;
         let (source, stock_url) = stock.create(NAME, FEW_REFS)?;
+        Self::start_beside(stock, &source, stock_url, program, db).await
+    }
+
+    /// Imports `source`, which `stock` serves at `stock_url`, into a new fleet.
+    async fn start_beside(
+        stock: StockServer,
+        source: &Path,
+        stock_url: String,
+        program: &Path,
+        db: &Database,
+    ) -> anyhow::Result<Self> {
         let settings =
             [("TRUED_ROUTER__HIDE_REFS", stock::HIDDEN_REFS), ("TRUED_DATABASE__URL", db.url())];
-        let fleet = LocalFleet::start_with(program, &source, FILESERVERS, &settings).await?;
+        let fleet = LocalFleet::start_with(program, source, FILESERVERS, &settings).await?;
         let urls = [fleet.repository_field(NAME, "/clone_url")?, stock_url];
         Ok(Self { fleet, database: CpuClock::for_database(db).await?, stock, urls })
     }
@@ -286,60 +287,6 @@ async fn latency(servers: &Servers, samples: u32) -> anyhow::Result<Vec<Figure>>
     ])
 }
 
-/// What a reader does after each push.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Read {
-    Fetch,
-    Clone,
-}
-
-async fn clones(servers: &Servers, sizes: Sizes) -> anyhow::Result<Vec<Figure>> {
-    let (source, stock_url) = servers.stock.create("large", FEW_REFS)?;
-    add_data(&source, sizes.clone_size)?;
-    let urls = [servers.import("large", &source)?, stock_url];
-    servers.fleet.wait_until_idle().await?;
-    reads(servers, Read::Clone, &urls, sizes.samples.min(MAX_CLONES)).await
-}
-
-/// Pushes a commit before each read, so that the fetch cache has no response for it.
-async fn reads(
-    servers: &Servers,
-    read: Read,
-    urls: &[String; 2],
-    samples: u32,
-) -> anyhow::Result<Vec<Figure>> {
-    let writer = Writers::create("single", 1, samples + 1)?;
-    let mut remotes = urls.each_ref().map(|url| writer.remote(url));
-    let directory = TempDir::new()?;
-    let copies = ["trued", "stock"].map(|name| directory.path().join(name));
-    for (remote, copy) in remotes.iter_mut().zip(&copies) {
-        remote.time_pushes(1).await?;
-        remote.time_read(copy).await?;
-    }
-
-    let mut latencies = [Vec::new(), Vec::new()];
-    let mut cpu = [Duration::ZERO; 2];
-    for side in turns(samples) {
-        if read == Read::Clone {
-            std::fs::remove_dir_all(&copies[side])?;
-        }
-        remotes[side].time_pushes(1).await?;
-        tokio::time::sleep(SETTLE_TIME).await;
-        let sample = remotes[side].time_read(&copies[side]);
-        latencies[side].push(servers.metered(side, &mut cpu, sample).await?);
-    }
-
-    let (name, subject) = match read {
-        Read::Fetch => ("fetch", "one new commit"),
-        Read::Clone => ("clone", "uncached"),
-    };
-    let medians = latencies.map(|times| percentile(&times, 50));
-    Ok(vec![
-        Figure::new(&format!("{name}: {subject}, median ms"), medians),
-        Figure::new(&format!("{name}: server CPU per {name}, ms"), per_request(cpu, samples)),
-    ])
-}
-
 /// Pushes to each remote in turn, and returns the median latencies in milliseconds.
 async fn median_latencies<const N: usize>(
     mut remotes: [Remote<'_>; N],
@@ -450,19 +397,15 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn stock_server_serves_clones_and_fetches_and_counts_their_cpu_time() {
+    async fn stock_server_serves_a_copy_with_a_bitmap_and_counts_its_cpu_time() {
         let server = StockServer::start().await.unwrap();
-        let (path, url) = server.create("test", 1).unwrap();
-        add_data(&path, ByteSize::kib(200)).unwrap();
-        let writer = Writers::create("single", 1, 2).unwrap();
-        let mut remote = writer.remote(&url);
-        let directory = TempDir::new().unwrap();
-        let copy = directory.path().join("copy");
-        for _ in 0..2 {
-            remote.time_pushes(1).await.unwrap();
-            remote.time_read(&copy).await.unwrap();
-        }
-        let files = stdout_of(git(&copy).args(["ls-tree", "data"])).unwrap();
+        let (source, _) = server.create("source", 1).unwrap();
+        writers::add_data(&source, trued_model::ByteSize::kib(200)).unwrap();
+        let (path, url) = server.copy("test", &source).unwrap();
+        stdout_of(git(&path).args(["rev-list", "--test-bitmap", "data"])).unwrap();
+        let copy = TempDir::new().unwrap();
+        writers::run(git(copy.path()), &["clone", "-q", "--bare", &url, "."]).await.unwrap();
+        let files = stdout_of(git(copy.path()).args(["ls-tree", "data"])).unwrap();
         assert_eq!(files.lines().count(), 1 + 4);
         assert!(server.cpu_time() > Duration::ZERO);
     }

@@ -177,6 +177,7 @@ def dispatch_cost(step):
 machine = load("machine")
 content = Figures("content")
 pushes = Figures("pushes")
+reads = Figures("reads")
 small = Figures("small-repositories")
 forks = Figures("forks")
 herd = Figures("herd")
@@ -190,6 +191,10 @@ repair_cpu = {name: ms / loss["attempts"] for name, ms in loss["cpu_by_process"]
 def git_operation(label, scenario, unit=" ms"):
     values = pushes.pair(f"{scenario}: *" + ("pushes/s" if unit == "/s" else "median ms"))
     return Comparison(label, values, pushes.pair(f"{scenario}: server CPU*"), unit)
+
+
+def git_read(label: str, name: str) -> Comparison:
+    return Comparison(label, reads.pair(f"{name}: median*"), reads.pair(f"{name}: server CPU*"))
 
 
 def capacity_on_postgres(scenario):
@@ -212,8 +217,12 @@ against_stock = [
     git_operation("16 writers, 16 repositories", "spread", "/s"),
     git_operation("Capacity, one repository", "sustained", "/s"),
     git_operation("Capacity, 64 repositories", "sustained-spread", "/s"),
-    git_operation("Small fetch", "fetch"),
-    git_operation("Uncached clone, 10 MB", "clone"),
+    git_read("Small fetch", "fetch"),
+    git_read("Uncached clone", "clone"),
+    git_read("Blobless clone", "blobless clone"),
+    git_read("Lazy blob", "lazy blob"),
+    git_read("First depth-1 clone", "first depth 1"),
+    git_read("Later depth-1 clones", "depth 1"),
     Comparison("Uncached clone over SSH", routing.pair("clone: *")),
     file_read("Cached file read", "read: cached"),
     file_read("Uncached file read", "read: uncached"),
@@ -266,7 +275,8 @@ its baseline. Latencies are medians. CPU time covers the servers, including git.
 The baseline is `git http-backend`, or `sshd` for SSH. File reads through the content API are compared
 with a local `git cat-file`, and copies with `git clone --mirror`. The CPU time of copies excludes
 PostgreSQL. Each push has three objects. Packs above 1 MiB or 1,000 objects cost more, because every
-replica runs `git index-pack`.
+replica runs `git index-pack`. Clones and fetches read trued's own history, each just after a push,
+and the stock server has a bitmap and a commit-graph.
 
 Git clients use most of the cores, so *capacity* is measured with 64 writers that send prepared
 requests for 30 s, each to its own branch. With PostgreSQL on the same cores, one repository takes
@@ -340,7 +350,7 @@ def update_readme():
         "Pushes a second, one repository": "Capacity, one repository",
         "The same, 64 repositories": "Capacity, 64 repositories",
         "Small fetch": "Small fetch",
-        "Uncached clone": "Uncached clone, 10 MB",
+        "Uncached clone": "Uncached clone",
     }
     rows = {row.label: row for row in against_stock}
 

@@ -80,9 +80,10 @@ pub enum Benchmark {
     },
     /// Measure SSH, hedged ref listings and the routing map, on real processes.
     Routing(RoutingBenchArgs),
-    /// Measure pushes, fetches and clones beside stock git, on real processes. Set TMPDIR to choose
-    /// the disk.
+    /// Measure pushes beside stock git, on real processes. Set TMPDIR to choose the disk.
     Pushes(PushBenchArgs),
+    /// Measure clones and fetches of a repository beside stock git, on real processes.
+    Reads(ReadBenchArgs),
     /// Measure reads and commits through the content API and the cost of branch rules, on real
     /// processes. Set TMPDIR to choose the disk.
     Content(ContentBenchArgs),
@@ -92,6 +93,28 @@ pub enum Benchmark {
     /// Measure forks, and clones of a fork beside its parent, on real processes. Set TMPDIR to
     /// choose the disk.
     Forks(ForkBenchArgs),
+}
+
+#[derive(Debug, Args)]
+pub struct ReadBenchArgs {
+    /// Git repository to serve. It is copied and not modified.
+    #[arg(default_value = ".", value_name = "REPOSITORY")]
+    pub repository: PathBuf,
+    /// Kinds of read to measure.
+    #[arg(
+        long,
+        value_delimiter = ',',
+        default_value = "clone,branch,blobless,first-depth1,depth1,fetch,blob",
+        value_name = "NAME,…"
+    )]
+    pub only: Vec<crate::pushes::reads::Read>,
+    /// Clones of each kind. Fetches and lazy blobs get ten times as many.
+    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=1_000))]
+    #[arg(value_name = "N")]
+    pub samples: u32,
+    /// The `trued` binary to measure. Default: the one next to `trued-bench`.
+    #[arg(long, value_name = "FILE")]
+    pub trued: Option<PathBuf>,
 }
 
 #[derive(Debug, Args)]
@@ -133,7 +156,7 @@ pub struct PushBenchArgs {
         long,
         visible_alias = "only",
         value_delimiter = ',',
-        default_value = "latency,writers,spread,sustained,sustained-spread,fetch,clone",
+        default_value = "latency,writers,spread,sustained,sustained-spread",
         value_name = "NAME,…"
     )]
     pub scenarios: Vec<crate::pushes::Scenario>,

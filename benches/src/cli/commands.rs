@@ -2,7 +2,7 @@
 
 use super::args::{
     BenchDatabaseArgs, Benchmark, ContentBenchArgs, ForkBenchArgs, LossBenchArgs, PushBenchArgs,
-    RoutingBenchArgs, SmallRepositoriesArgs, SyntheticFleetArgs,
+    ReadBenchArgs, RoutingBenchArgs, SmallRepositoriesArgs, SyntheticFleetArgs,
 };
 use super::tables::{dispatch_table, figure_table, goals_table, loss_table, measurement_table};
 use crate::agents::AgentBehaviour;
@@ -58,6 +58,7 @@ pub async fn run(global: &GlobalArgs, benchmark: Benchmark) -> anyhow::Result<Ex
         }
         Benchmark::Routing(args) => measure_routing(global, args).await?,
         Benchmark::Pushes(args) => measure_pushes(global, args).await?,
+        Benchmark::Reads(args) => measure_reads(global, args).await?,
         Benchmark::Content(args) => measure_content(global, args).await?,
         Benchmark::SmallRepositories(args) => measure_small_repositories(global, args).await?,
         Benchmark::Forks(args) => measure_forks(global, args).await?,
@@ -101,6 +102,17 @@ async fn measure_pushes(global: &GlobalArgs, args: PushBenchArgs) -> anyhow::Res
             }
         }
     }
+    output::print_value(global.output, &json!({ "measurements": figures }), || {
+        figure_table(&figures)
+    })
+}
+
+async fn measure_reads(global: &GlobalArgs, args: ReadBenchArgs) -> anyhow::Result<()> {
+    let program = trued_binary(args.trued)?;
+    let scratch = ScratchDatabase::create_unmigrated(None).await?;
+    let db = scratch.database();
+    let figures = pushes::reads::measure(&args.only, &program, db, &args.repository, args.samples);
+    let figures = Box::pin(figures).await?;
     output::print_value(global.output, &json!({ "measurements": figures }), || {
         figure_table(&figures)
     })

@@ -79,7 +79,22 @@ impl StockServer {
     pub(super) fn create(&self, name: &str, hidden_refs: u32) -> anyhow::Result<(PathBuf, String)> {
         let path = self.root.path().join(name);
         create_repository(&path, hidden_refs)?;
+        self.serve(name, path)
+    }
+
+    /// Copies a repository, and gives it a bitmap and a commit-graph. Returns its path and URL.
+    pub(super) fn copy(&self, name: &str, source: &Path) -> anyhow::Result<(PathBuf, String)> {
+        let path = self.root.path().join(name);
+        let clone = ["clone", "-q", "--mirror", "--no-local"];
+        stdout_of(git(self.root.path()).args(clone).arg(source.canonicalize()?).arg(name))?;
+        stdout_of(git(&path).args(["repack", "-adbq"]))?;
+        stdout_of(git(&path).args(["commit-graph", "write", "--reachable"]))?;
+        self.serve(name, path)
+    }
+
+    fn serve(&self, name: &str, path: PathBuf) -> anyhow::Result<(PathBuf, String)> {
         let settings = [
+            ("uploadpack.allowFilter", "true"),
             ("http.receivepack", "true"),
             ("core.fsync", FSYNC),
             ("transfer.hideRefs", HIDDEN_REFS),
