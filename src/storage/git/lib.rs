@@ -51,7 +51,6 @@ use tokio_util::task::TaskTracker;
 use trued_model::ByteSize;
 use trued_model::fleet::ObjectFormat;
 use trued_pack::HashKind;
-use trued_runtime::subprocess;
 
 /// Names an object format for `trued_pack`, which does not depend on the model.
 pub const fn hash_kind(format: ObjectFormat) -> HashKind {
@@ -256,17 +255,8 @@ impl Git {
     }
 
     /// Builds a `git` command with a cleared environment and the fixed settings.
-    fn base_command(
-        &self,
-        repository: Option<&Path>,
-        transport: Option<Transport>,
-    ) -> std::io::Result<std::process::Command> {
-        // The shell that sets a limit would report this as an exit code, which callers would blame
-        // on the repository.
-        rustix::fs::access(&self.shared.program, rustix::fs::Access::EXEC_OK)?;
-        let allowance = || repository.map_or(ByteSize::ZERO, memory::object_allowance);
-        let limit = self.memory_limit.map(|limit| limit + allowance());
-        let mut process = subprocess::with_memory_limit(&self.shared.program, limit);
+    fn base_command(&self, transport: Option<Transport>) -> std::process::Command {
+        let mut process = std::process::Command::new(&self.shared.program);
         process.arg0("git");
 
         process.env_clear();
@@ -293,7 +283,7 @@ impl Git {
         for setting in self.memory_limit.into_iter().flat_map(memory::pack_settings) {
             process.arg("-c").arg(setting);
         }
-        Ok(process)
+        process
     }
 }
 
@@ -373,8 +363,7 @@ impl GitCommand {
             return Err(GitError::Start(env_error));
         }
         let repository = self.repository.as_deref();
-        let mut process =
-            self.git.base_command(repository, self.transport).map_err(GitError::Start)?;
+        let mut process = self.git.base_command(self.transport);
         if let Some(repository) = repository {
             process.current_dir(repository).arg("--git-dir=.");
         } else {
@@ -407,7 +396,9 @@ impl GitCommand {
             let command = self.arguments.first().and_then(|argument| argument.to_str());
             tracing::info_span!("git", command, exit = tracing::field::Empty)
         };
-        RunningGit::start(process, &self.git.shared, span, self.is_noise)
+        let allowance = || repository.map_or(ByteSize::ZERO, memory::object_allowance);
+        let limit = self.git.memory_limit.map(|limit| limit + allowance());
+        RunningGit::start(process, limit, &self.git.shared, span, self.is_noise)
     }
 }
 

@@ -3,9 +3,12 @@
 //! The limit is `RLIMIT_DATA`, which counts the heap and thread stacks. `RLIMIT_AS` would also
 //! count the packs that git maps, and so fail on any large repository.
 
+use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
 use std::num::NonZero;
 use std::path::Path;
 use trued_model::ByteSize;
+
+use crate::usage;
 
 /// Heap bytes allowed per byte of pack index. An index has about 28 bytes per object, and
 /// `pack-objects` needs up to about 400 for each object that it sends.
@@ -42,6 +45,18 @@ pub(super) fn object_allowance(repository: &Path) -> ByteSize {
         files.filter(|file| file.path().extension().is_some_and(|extension| extension == "idx"));
     let bytes: u64 = indexes.filter_map(|index| Some(index.metadata().ok()?.len())).sum();
     ByteSize::new(bytes.saturating_mul(HEAP_PER_INDEX_BYTE))
+}
+
+/// Limits a process that has just started. Its later children inherit the limit, and any that it
+/// has already started are found afterwards.
+pub(super) fn apply_limit(process: Pid, limit: ByteSize) {
+    let limit = Some(getrlimit(Resource::Data).current.unwrap_or(u64::MAX).min(limit.as_u64()));
+    let mut pending = vec![process];
+    while let Some(process) = pending.pop() {
+        // This fails only if the process has exited.
+        let _ = prlimit(Some(process), Resource::Data, Rlimit { current: limit, maximum: limit });
+        pending.extend(usage::children(process));
+    }
 }
 
 pub(super) fn max_threads(limit: ByteSize) -> usize {
