@@ -13,6 +13,10 @@ impl Budget {
         Self(bytes)
     }
 
+    pub(crate) const fn remaining(&self) -> u64 {
+        self.0
+    }
+
     pub(crate) fn charge(&mut self, bytes: u64) -> Result<(), Declined> {
         self.0 = self.0.checked_sub(bytes).ok_or(Declined::Limit("inflated bytes"))?;
         Ok(())

@@ -13,7 +13,7 @@ use std::rc::Rc;
 use gix_hash::ObjectId;
 use gix_object::{CommitRef, Kind, TagRef, TreeRefIter};
 
-pub use crate::decode::has_valid_checksum;
+pub use crate::checksum::has_valid_checksum;
 use crate::decode::{Decoder, Object, PACK_HEADER_LEN, Pack, PackData};
 use crate::index::Index;
 use crate::object::parse_id;

@@ -9,7 +9,8 @@ use gix_pack::data::entry::Header;
 use gix_zlib::{Decompress, FlushDecompress, Status};
 
 use crate::budget::Budget;
-use crate::index::{Index, big_endian};
+use crate::index::Index;
+use crate::table::big_endian;
 use crate::{Declined, HashKind, require};
 
 /// The start of a pack of version 2. The number of objects follows.
@@ -42,13 +43,7 @@ impl Object {
     }
 }
 
-/// Whether a pack, index or similar file ends with the hash of its other bytes.
-pub fn has_valid_checksum(file: &[u8], hash: HashKind) -> bool {
-    let Some(length) = file.len().checked_sub(hash.id_len()) else { return false };
-    let (content, trailer) = file.split_at(length);
-    checksum(content, hash).is_ok_and(|actual| actual.as_slice() == trailer)
-}
-
+/// Computes the name of a new pack or index, which must resist collisions.
 pub(crate) fn checksum(content: &[u8], hash: HashKind) -> Result<ObjectId, Declined> {
     let mut hasher = gix_hash::hasher(hash.gix());
     hasher.update(content);

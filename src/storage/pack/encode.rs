@@ -11,6 +11,9 @@ use crate::{Declined, HashKind, NewPack, index, require};
 /// The default for the largest pack that is written.
 const MAX_PACK_BYTES: usize = 8 << 20;
 
+/// The fastest level that adapts its codes to the data.
+const LEVEL: Compression = Compression::new(2);
+
 struct IndexEntry {
     id: ObjectId,
     offset: usize,
@@ -78,7 +81,7 @@ impl PackWriter {
             used.reset();
             used
         });
-        let mut deflater = deflater.unwrap_or_else(|| Compress::new(Compression::fast(), true));
+        let mut deflater = deflater.unwrap_or_else(|| Compress::new(LEVEL, true));
         // Deflate adds at most one bit to each byte, and some headers.
         let size = data.len();
         let mut compressed = Vec::with_capacity(size + size / 4 + 512);
@@ -86,13 +89,7 @@ impl PackWriter {
         require(matches!(status, Ok(Status::StreamEnd)), "an object that cannot be compressed")?;
         self.deflater = Some(deflater);
 
-        let header = match kind {
-            Kind::Commit => Header::Commit,
-            Kind::Tree => Header::Tree,
-            Kind::Blob => Header::Blob,
-            Kind::Tag => Header::Tag,
-        };
-        self.copy(id, header, size as u64, &compressed)
+        self.copy(id, whole_header(kind), size as u64, &compressed)
     }
 
     pub(crate) fn finish(self) -> Result<NewPack, Declined> {
@@ -120,5 +117,14 @@ impl PackWriter {
         let index_checksum = checksum(&index, hash)?;
         index.extend_from_slice(index_checksum.as_slice());
         Ok(NewPack { name: format!("pack-{pack_checksum}"), pack, index, objects })
+    }
+}
+
+pub(crate) const fn whole_header(kind: Kind) -> Header {
+    match kind {
+        Kind::Commit => Header::Commit,
+        Kind::Tree => Header::Tree,
+        Kind::Blob => Header::Blob,
+        Kind::Tag => Header::Tag,
     }
 }

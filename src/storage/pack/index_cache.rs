@@ -9,7 +9,7 @@ use std::rc::Rc;
 
 use hashlink::LruCache;
 
-use crate::decode::has_valid_checksum;
+use crate::checksum::has_valid_checksum;
 use crate::index::Index;
 use crate::{Declined, HashKind};
 

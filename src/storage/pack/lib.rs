@@ -1,21 +1,26 @@
-//! Checks, indexes and merges small Git packs without running Git.
+//! Checks, merges and serves Git packs without running Git.
 //!
 //! Only success is conclusive. Git accepts some malformed objects and has no limits on its work, so
 //! after [`Declined`] the caller must let git decide. Nothing here writes to a repository.
 //!
 //! [`accept`], [`merge`] and [`peel`] serve pushes and ref listings. [`connectivity`] walks packs
 //! that are in memory, [`merge_new`] joins them, and [`PackBuilder`] packs new objects. The formats
-//! are described in `gitformat-pack(5)`. [`read_file`] serves reads of small files.
+//! are described in `gitformat-pack(5)`. [`read_file`] serves reads of small files, and [`fetch`]
+//! clones and fetches.
 
 use serde::{Deserialize, Serialize};
 
 mod accept;
 mod ancestry;
+mod bitmap;
 mod budget;
 mod builder;
+mod checksum;
 pub mod connectivity;
 mod decode;
+mod delta;
 mod encode;
+pub mod fetch;
 mod file;
 mod fsck;
 mod index;
@@ -23,12 +28,15 @@ mod index_cache;
 mod merge;
 mod new_files;
 mod object;
+mod reverse_index;
 mod store;
+mod table;
 
 pub use accept::{MAX_PUSH_BYTES, Push, Update, accept};
 pub use ancestry::{CommitPair, are_ancestors};
 pub use builder::{ObjectKind, PackBuilder};
 pub use file::{BlobMode, MAX_FILE_BYTES, SmallFile, read_file};
+pub use gix_hash::ObjectId;
 pub use index_cache::IndexCache;
 pub use merge::{MAX_MERGE_BYTES, merge, merge_new};
 pub use new_files::{FileFilter, TipChange, TipChanges, find_new_files};
@@ -67,6 +75,10 @@ pub enum Declined {
     Unusual(&'static str),
     #[error("cannot read the objects: {0}")]
     Unreadable(String),
+    #[error("the repository is too large to be walked without a bitmap")]
+    Unindexed,
+    #[error("only git can {0}")]
+    Unsupported(&'static str),
 }
 
 impl Declined {

@@ -11,7 +11,8 @@ use gix_hash::ObjectId;
 use gix_pack::data::entry::Header;
 
 use crate::budget::Budget;
-use crate::decode::{Decoder, Entry, MAX_DELTA_DEPTH, Pack, PackData, has_valid_checksum};
+use crate::checksum::has_valid_checksum;
+use crate::decode::{Decoder, Entry, MAX_DELTA_DEPTH, Pack, PackData};
 use crate::encode::PackWriter;
 use crate::index::Index;
 use crate::store::read_start;

@@ -1,6 +1,8 @@
 //! Reads the packs and loose objects of a repository.
 
-use std::cell::OnceCell;
+mod layout;
+
+use std::cell::{Cell, OnceCell};
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{ErrorKind, Read as _};
@@ -13,9 +15,12 @@ use gix_object::Kind;
 
 use crate::budget::Budget;
 use crate::decode::{Decoder, Object, Pack, PackData};
-use crate::index::{Index, SMALL_FILE_BYTES};
+use crate::index::Index;
 use crate::object::{Tag, parse_id, split_once};
+use crate::reverse_index::ReverseIndex;
+use crate::table::SMALL_FILE_BYTES;
 use crate::{Declined, HashKind, IndexCache, NewPack, require};
+pub(crate) use layout::{MAIN_PACK, Place, StoredEntry};
 
 /// Limits open files, and the memory for indexes and small packs.
 const MAX_PACKS: usize = 256;
@@ -40,6 +45,10 @@ struct StoredPack {
     path: PathBuf,
     index: Rc<Index<'static>>,
     file: OnceCell<PackFile>,
+    reverse_index: OnceCell<ReverseIndex>,
+    has_reverse_file: bool,
+    has_bitmaps: bool,
+    is_index_verified: Cell<bool>,
 }
 
 enum PackFile {
@@ -81,7 +90,12 @@ impl ObjectStore {
                 return Err(Declined::Limit("packs"));
             }
             let index = indexes.open(pack_dir.join(name), self.hash)?;
-            packs.push(StoredPack { path: pack_dir.join(pack_name), index, file: OnceCell::new() });
+            let has = |extension| names.contains(&pack_name.replace(".pack", extension));
+            packs.push(StoredPack {
+                has_reverse_file: has(".rev"),
+                has_bitmaps: has(".bitmap"),
+                ..StoredPack::new(pack_dir.join(&pack_name), index)
+            });
         }
         // The small packs have the recent objects, and their indexes are in memory.
         packs.sort_by_key(|pack| pack.index.objects());
@@ -92,7 +106,7 @@ impl ObjectStore {
     pub fn add_new_pack(&mut self, new: &NewPack) -> Result<(), Declined> {
         let index = Rc::new(Index::in_memory(new.index.clone().into(), self.hash)?);
         let file = OnceCell::from(PackFile::Read(new.pack.clone()));
-        self.packs.insert(0, StoredPack { path: PathBuf::new(), index, file });
+        self.packs.insert(0, StoredPack { file, ..StoredPack::new(PathBuf::new(), index) });
         Ok(())
     }
 
@@ -102,13 +116,23 @@ impl ObjectStore {
         id: ObjectId,
         budget: &mut Budget,
     ) -> Result<Option<(Pack<'_>, usize)>, Declined> {
-        for (number, pack) in self.packs.iter().enumerate() {
-            if let Some(offset) = pack.index.find(&id, budget)? {
-                let data = PackData::new(pack.bytes(self.hash, budget)?, self.hash)?;
-                return Ok(Some((Pack { number, data, index: &pack.index }, offset)));
+        let Some(place) = self.locate(id, budget)? else { return Ok(None) };
+        Ok(Some((self.pack(place.pack, budget)?, place.offset)))
+    }
+
+    fn locate(&self, id: ObjectId, budget: &mut Budget) -> Result<Option<Place>, Declined> {
+        for (pack, stored) in self.packs.iter().enumerate() {
+            if let Some(offset) = stored.index.find(&id, budget)? {
+                return Ok(Some(Place { pack, offset }));
             }
         }
         Ok(None)
+    }
+
+    fn pack(&self, number: usize, budget: &mut Budget) -> Result<Pack<'_>, Declined> {
+        let pack = &self.packs[number];
+        let data = PackData::new(pack.bytes(self.hash, budget)?, self.hash)?;
+        Ok(Pack { number, data, index: &pack.index })
     }
 
     fn find_loose(&self, id: ObjectId) -> Result<Option<File>, Declined> {
@@ -122,6 +146,18 @@ impl ObjectStore {
 }
 
 impl StoredPack {
+    fn new(path: PathBuf, index: Rc<Index<'static>>) -> Self {
+        Self {
+            path,
+            index,
+            file: OnceCell::new(),
+            reverse_index: OnceCell::new(),
+            has_reverse_file: false,
+            has_bitmaps: false,
+            is_index_verified: Cell::new(false),
+        }
+    }
+
     fn bytes(&self, hash: HashKind, budget: &mut Budget) -> Result<&[u8], Declined> {
         if let Some(file) = self.file.get() {
             return Ok(file.bytes());
@@ -165,7 +201,7 @@ pub(crate) fn read_start(
 
 /// Reads from a store within one budget.
 pub(crate) struct StoreReader<'a> {
-    store: &'a ObjectStore,
+    pub(crate) store: &'a ObjectStore,
     pub(crate) hash: HashKind,
     pub(crate) decoder: Decoder,
 }
@@ -178,7 +214,11 @@ struct LooseHeader {
 
 impl<'a> StoreReader<'a> {
     pub(crate) fn new(store: &'a ObjectStore) -> Self {
-        Self { store, hash: store.hash, decoder: Decoder::new(Budget::DEFAULT_BYTES) }
+        Self::with_budget(store, Budget::DEFAULT_BYTES)
+    }
+
+    pub(crate) fn with_budget(store: &'a ObjectStore, bytes: u64) -> Self {
+        Self { store, hash: store.hash, decoder: Decoder::new(bytes) }
     }
 
     /// Returns the type of an object without reading its content.

@@ -7,9 +7,8 @@ use gix_hash::ObjectId;
 use gix_pack::data::entry::Header;
 
 use super::Push;
-use crate::decode::{
-    Entry, MAX_DELTA_DEPTH, Object, PACK_HEADER_LEN, PackData, has_valid_checksum,
-};
+use crate::checksum::has_valid_checksum;
+use crate::decode::{Entry, MAX_DELTA_DEPTH, Object, PACK_HEADER_LEN, PackData};
 use crate::encode::PackWriter;
 use crate::store::StoreReader;
 use crate::{Declined, HashKind, NewPack, require};
