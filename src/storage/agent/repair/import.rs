@@ -3,6 +3,8 @@
 //! Objects are not checked with fsck, because old histories contain malformed ones. The only
 //! requirement is that everything reachable from a ref is present.
 
+mod main_pack;
+
 use super::ref_writer;
 use super::small_copy::MAX_INFLATED;
 use super::staging::StagingDir;
@@ -155,6 +157,9 @@ pub async fn import_finish(
     let is_small = request.refs.len() <= MAX_SHARED_REFS_SIZE;
     if !is_small || !write_refs_without_git(&staging, &refs, format).await? {
         check_and_write_refs(store, &staging, &refs, format).await?;
+    }
+    if !refs.list.is_empty() {
+        main_pack::rewrite(store, &staging).await?;
     }
     // A first push may be waiting for an empty replica.
     if refs.list.is_empty() || !is_small {

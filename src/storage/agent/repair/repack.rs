@@ -48,12 +48,19 @@ use trued_runtime::clock;
 const MAX_PACKS: usize = 2;
 /// Settings of `pack-objects`. Git's defaults use every CPU and unlimited memory per thread. With
 /// these, it compresses less instead of using more than about 1.5 GiB beyond its list of objects.
-pub(super) const PACK_SETTINGS: [(&str, &str); 4] = [
+pub(super) const PACK_SETTINGS: [(&str, &str); 7] = [
     ("pack.threads", "2"),
     ("pack.windowMemory", "256m"),
     ("pack.deltaCacheSize", "128m"),
     ("core.bigFileThreshold", "128m"),
+    // Branches and tags form one island, named by what the patterns capture.
+    ("pack.island", "(refs)/heads/"),
+    ("pack.island", "(refs)/tags/"),
+    ("pack.islandCore", "refs"),
 ];
+/// Options of `pack-objects` for a main pack. What a clone needs comes first, and is no delta of an
+/// object that only other refs reach, such as `refs/pull/*`. The packer can then copy it unchanged.
+pub(super) const MAIN_PACK_OPTIONS: [&str; 2] = ["--write-bitmap-index", "--delta-islands"];
 /// How long to wait for readers to finish.
 const READER_WAIT_TIMEOUT: Duration =
     if cfg!(test) { Duration::from_secs(1) } else { Duration::from_mins(2) };
@@ -416,7 +423,7 @@ impl<'a> Repacker<'a> {
         let mut arguments = vec!["--all".to_owned()];
         arguments.extend(decision.kept_packs().map(|stem| format!("--keep-pack={stem}.pack")));
         if decision.kept.is_none() {
-            arguments.push("--write-bitmap-index".to_owned());
+            arguments.extend(MAIN_PACK_OPTIONS.map(str::to_owned));
         }
         let mut packs =
             self.pack_objects(arguments, &lines(tips), "packing reachable objects", None).await?;

@@ -153,7 +153,12 @@ impl ObjectListing {
                 }
             }
         }
-        ObjectSizes { main: main.1, ..sizes }
+        // Without a bitmap, every clone walks the whole pack, as if nothing were packed.
+        let (has_bitmap, main) = main;
+        ObjectSizes {
+            main: if has_bitmap || self.base.is_some() { main } else { ByteSize::ZERO },
+            ..sizes
+        }
     }
 }
 
