@@ -8,8 +8,8 @@ use trued_model::id::RepositoryId;
 use trued_model::lfs::{LfsObject, LfsState};
 use trued_model::write_gate::{LfsWrite, Purge};
 
-use super::{fileservers, on_each_engine, repository};
 use super::query_i64;
+use super::{fileservers, on_each_engine, repository};
 use crate::Database;
 use crate::engine::transaction::Tx;
 use crate::policy::fleet_settings;

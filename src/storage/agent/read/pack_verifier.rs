@@ -1,4 +1,5 @@
-//! Finds the bit rot that fails clones and fetches, at a cost in proportion to them.
+//! Finds the bit rot that fails the clones and fetches that git answers, at a cost in proportion to
+//! them. The packer checks its own entries.
 //!
 //! `git upload-pack` copies pack data without checking it, so bit rot fails on the client while the
 //! agent sees a success. Each response therefore earns its replica credit, and a replica whose

@@ -1,8 +1,8 @@
 //! Serves reads: connects `git upload-pack`, `git upload-archive` or a content [`query`] to an HTTP
 //! request and its response.
 //!
-//! A request first tries the fetch cache. Otherwise a [`producer`] writes a [`listing`] itself, or
-//! runs git under admission control. Either way, the [`response`] is read from a spool.
+//! A request first tries the fetch cache. Otherwise a [`producer`] answers a [`listing`] or a
+//! [`fetch`] itself, or runs git under admission control. Either way, the [`response`] is read from a spool.
 //!
 //! Git exits with the same status for a bad request and for a corrupt replica. The agent therefore
 //! reports the exit to the router, which compares replicas. The agent flags a replica itself only
@@ -12,9 +12,13 @@
 mod archive;
 mod body;
 mod command;
+mod fetch;
 mod gate;
+mod lines;
 mod listing;
 mod output;
+#[cfg(test)]
+mod packer_tests;
 mod producer;
 mod query;
 mod read_test;
@@ -429,6 +433,7 @@ impl ReadServer {
         permit: ReadPermit,
         pin: PackPin,
     ) -> Result<(), RpcError> {
+        let is_fetch = read.sends_pack_to_client();
         let ParsedRead { id, source, options, exchange, input, summary, log } = read;
         let producer = Producer {
             server: Arc::clone(self),
@@ -450,8 +455,11 @@ impl ReadServer {
             ReadInput::Git(body) if summary.operation == Operation::List => {
                 self.tasks.spawn_once(Box::pin(producer.list(*body, pin)));
             }
+            ReadInput::Git(body) if is_fetch => {
+                self.tasks.spawn_once(Box::pin(producer.fetch(*body, pin)));
+            }
             ReadInput::Git(body) => {
-                let (git, gate) = producer.start_git().map_err(to_rpc_error)?;
+                let (git, gate) = producer.start_git(&body).map_err(to_rpc_error)?;
                 self.tasks.spawn_once(Box::pin(producer.run(git, gate, *body, pin)));
             }
         }
@@ -477,7 +485,7 @@ impl ReadServer {
 }
 
 impl ParsedRead {
-    /// Returns whether a client may receive stored bytes that git has not checked.
+    /// Returns whether the read is a client's clone or fetch.
     fn sends_pack_to_client(&self) -> bool {
         self.options.is_client_traffic()
             && self.options.service == ReadService::UploadPack

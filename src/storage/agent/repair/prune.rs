@@ -32,6 +32,7 @@ pub async fn prune(
     // Reads that began before the deletion may have the old packs open, or a cached response.
     store.cache.invalidate(id, Scope::Objects);
     store.pins.evict_clients(id).await;
+    store.cache.recoded.remove(id);
 
     let layout = store.layout.clone();
     let bases = Arc::clone(&store.bases);

@@ -1,13 +1,15 @@
-//! The fetch cache: whole responses of `git upload-pack`, shared by identical requests.
+//! The fetch cache: whole responses to reads, shared by identical requests.
 //!
-//! An entry is added before git starts, so concurrent requests follow one producer. A write to the
+//! An entry is added before work starts, so concurrent requests follow one producer. A write to the
 //! replica removes the entries that it can affect before it begins, and those requests bypass the
 //! cache until it ends. No entry therefore predates a finished write. Requests that are already
 //! reading a removed entry continue: they started before the write was acknowledged.
 //!
 //! Small responses stay in memory and larger ones go to unlinked files, so nothing survives a
-//! restart or needs cleanup.
+//! restart or needs cleanup. The packer makes a response for little more than such a file costs, so
+//! it fills one only for a request that is repeated.
 
+mod recoded;
 mod spool;
 
 use std::collections::{BTreeSet, HashMap};
@@ -16,7 +18,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use hashlink::LinkedHashMap;
+use hashlink::{LinkedHashMap, LruCache};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -25,8 +27,10 @@ use trued_model::id::RepositoryId;
 use trued_runtime::periodic::Ticker;
 
 use crate::traffic::admission::JobId;
+use recoded::RecodedEntries;
 use spool::{Spool, SpoolStorage};
 
+pub(crate) use recoded::MAX_RECODED_BYTES;
 pub(crate) use spool::{SpoolItem, SpoolReader, SpoolWriter};
 
 /// Lifetime of an entry. Hits do not extend it, which limits how long the cache can hide an
@@ -40,6 +44,8 @@ const ENTRY_OVERHEAD: u64 = 1024;
 const MAX_FILES: usize = 512;
 /// The cache uses at most this fraction of the free space, so it shrinks as the disk fills.
 const FREE_SPACE_DIVISOR: u64 = 10;
+/// Requests that are remembered to recognize their repetition.
+const MAX_UNCACHED: usize = 4_096;
 const EVICTION_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The part of a replica that a response depends on, or that a write changes. A write affects the
@@ -74,6 +80,9 @@ pub(crate) struct FetchCache {
     /// Bytes in all open files, including those of removed entries that are still being read.
     disk_used: Arc<AtomicU64>,
     index: Mutex<Index>,
+    /// The requests whose response the packer has not cached.
+    uncached: Mutex<LruCache<CacheKey, ()>>,
+    pub(crate) recoded: RecodedEntries,
 }
 
 #[derive(Debug, Default)]
@@ -141,6 +150,8 @@ impl FetchCache {
             limit: AtomicU64::new(0),
             disk_used: Arc::default(),
             index: Mutex::default(),
+            uncached: Mutex::new(LruCache::new(MAX_UNCACHED)),
+            recoded: RecodedEntries::default(),
         })
     }
 
@@ -331,6 +342,11 @@ pub(crate) struct CacheFill {
 }
 
 impl CacheFill {
+    /// Returns whether the request was seen before, and remembers it.
+    fn is_repeated(&self) -> bool {
+        self.cache.uncached.lock().insert(self.key, ()).is_some()
+    }
+
     /// Counts `bytes` more on disk. Returns `false` if they do not fit.
     fn reserve(&self, bytes: u64) -> bool {
         let mut index = self.cache.index.lock();

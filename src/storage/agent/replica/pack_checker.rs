@@ -1,14 +1,16 @@
 //! Runs [`trued_pack`] in a pool of long-lived child processes, so that small pushes, merges, ref
-//! listings and file reads start no git.
+//! listings, file reads and fetches start no git.
 //!
 //! That code parses untrusted input and maps packs into memory, where a bad sector or a truncated
 //! file raises SIGBUS. A child only reads, so it can be killed at any time. Whenever it gives no
 //! result, the caller lets git do the work.
 
 mod child;
+mod decline;
 mod message;
 
 pub use child::run_pack_checker_if_requested;
+pub(crate) use decline::DeclineReason;
 
 use std::io::{self, BufReader, ErrorKind, Write as _};
 use std::num::NonZero;
@@ -18,12 +20,16 @@ use std::process::Child;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use parking_lot::{Condvar, Mutex};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use trued_git::{ResourceUsage, UsageMeter};
 use trued_model::ByteSize;
 use trued_model::fleet::ObjectFormat;
 use trued_model::wire::push::LfsPointer;
+use trued_pack::fetch::{FetchAnswer, FetchRequest, Recipe};
 use trued_pack::{CommitPair, NewPack, Push, SmallFile, TipChanges};
 
 use message::{Answer, Request, Response, Task};
@@ -42,6 +48,8 @@ trued_runtime::metrics! {
     pub(crate) struct PackCheckerMetrics {
         #[metric("agent_pack_checker_requests", "Work that was offered to the pack checker")]
         requests: Counter[task, outcome],
+        #[metric("agent_packer_declines", "Clones and fetches that git answered instead of the packer")]
+        packer_declines: Counter[reason],
     }
 }
 
@@ -64,7 +72,7 @@ pub(crate) struct PackChecker {
     /// a child when it is used.
     free: Mutex<Vec<Option<Connection>>>,
     freed: Condvar,
-    /// Limits file reads to half of the slots, so that they cannot starve pushes.
+    /// Limits file reads and fetches to half of the slots, so that they cannot starve pushes.
     reads: Arc<Semaphore>,
     pub(crate) metrics: PackCheckerMetrics,
 }
@@ -184,6 +192,11 @@ impl PackChecker {
         self.metrics.requests.with([task, "done"]).get()
     }
 
+    #[cfg(test)]
+    pub(crate) fn declines(&self, reason: &str) -> u64 {
+        self.metrics.packer_declines.with([reason]).get()
+    }
+
     /// Returns a permit to hold during [`Self::read_file`], if one is free. Does not block.
     pub(crate) fn try_admit_read(&self) -> Option<OwnedSemaphorePermit> {
         let permit = Arc::clone(&self.reads).try_acquire_owned().ok();
@@ -214,6 +227,56 @@ impl PackChecker {
         }
     }
 
+    /// Waits briefly for a permit to hold during [`Self::plan_fetch`] or [`Self::recode`].
+    pub(crate) async fn admit_fetch(&self) -> Result<OwnedSemaphorePermit, DeclineReason> {
+        let permit = tokio::time::timeout(QUEUE_TIMEOUT, Arc::clone(&self.reads).acquire_owned());
+        permit.await.ok().and_then(Result::ok).ok_or(DeclineReason::Busy)
+    }
+
+    /// Runs [`trued_pack::fetch::plan`], and charges it to `meter`.
+    pub(crate) fn plan_fetch(
+        &self,
+        repository: &Path,
+        format: ObjectFormat,
+        request: &FetchRequest,
+        meter: &UsageMeter,
+    ) -> Result<FetchAnswer, DeclineReason> {
+        self.call_encoded(repository, format, Task::PlanFetch, request, meter)
+    }
+
+    /// Runs [`trued_pack::fetch::recode`], and charges it to `meter`.
+    pub(crate) fn recode(
+        &self,
+        repository: &Path,
+        format: ObjectFormat,
+        recipes: &[Recipe],
+        meter: &UsageMeter,
+    ) -> Result<Vec<Bytes>, DeclineReason> {
+        self.call_encoded(repository, format, Task::Recode, &recipes, meter)
+    }
+
+    pub(crate) fn count_decline(&self, reason: DeclineReason) {
+        self.metrics.packer_declines.with([reason.as_str()]).inc();
+    }
+
+    fn call_encoded<A: DeserializeOwned>(
+        &self,
+        repository: &Path,
+        format: ObjectFormat,
+        task: Task,
+        question: &impl Serialize,
+        meter: &UsageMeter,
+    ) -> Result<A, DeclineReason> {
+        let body = postcard::to_allocvec(question).map_err(|_| DeclineReason::Failed)?;
+        let (response, body) = self.try_call(repository, format, task, &body)?;
+        // What the child has used is free again, and must not count as held by a slow download.
+        meter.add(ResourceUsage { cpu: response.cpu, memory: ByteSize::ZERO });
+        match response.answer {
+            Answer::Declined(reason, _) => Err(reason),
+            _ => postcard::from_bytes(&body).map_err(|_| DeclineReason::Failed),
+        }
+    }
+
     fn call(
         &self,
         repository: &Path,
@@ -221,11 +284,21 @@ impl PackChecker {
         task: Task,
         body: &[u8],
     ) -> Option<(Response, Vec<u8>)> {
+        self.try_call(repository, format, task, body).ok()
+    }
+
+    fn try_call(
+        &self,
+        repository: &Path,
+        format: ObjectFormat,
+        task: Task,
+        body: &[u8],
+    ) -> Result<(Response, Vec<u8>), DeclineReason> {
         let name = task.name();
         let count = |outcome: &str| self.metrics.requests.with([name, outcome]).inc();
         let Some(FreeSlot(mut slot)) = self.take_slot(&task) else {
             count("busy");
-            return None;
+            return Err(DeclineReason::Busy);
         };
         let objects = repository.join("objects");
         let request = Request { objects, hash: trued_git::hash_kind(format), task };
@@ -236,7 +309,7 @@ impl PackChecker {
 
         let path = repository.display();
         match &result {
-            Ok((Response { answer: Answer::Declined(reason), .. }, _)) => {
+            Ok((Response { answer: Answer::Declined(_, reason), .. }, _)) => {
                 tracing::debug!(%path, task = name, %reason, "the pack checker declined");
                 count("declined")
             }
@@ -246,7 +319,7 @@ impl PackChecker {
                 count("failed")
             }
         };
-        result.ok()
+        result.map_err(|_| DeclineReason::Failed)
     }
 
     fn take_slot(&self, task: &Task) -> Option<FreeSlot> {

@@ -185,6 +185,13 @@ impl PackPin {
         }
     }
 
+    /// Lets replaced packs be deleted, because the reader has opened all that it needs.
+    pub(crate) fn release_packs(&self) {
+        if let Some((holder, _)) = self.slot.readers.lock().active.get_mut(&self.number) {
+            *holder = PinHolder::Response;
+        }
+    }
+
     /// Returns the token that is cancelled when a purge evicts this pin.
     pub(crate) fn eviction(&self) -> CancellationToken {
         self.eviction.clone()

@@ -308,6 +308,29 @@ impl Ticket {
         receiver
     }
 
+    /// Takes a slot if one is free, nobody waits and the job is within its quotas. Returns the job's
+    /// share of threads.
+    pub(crate) fn try_start(&self) -> Option<usize> {
+        let state = &mut *self.admission.state.lock();
+        if !state.waiters.is_empty() {
+            return None;
+        }
+        let now = Instant::now();
+        state.jobs.get_mut(&self.id)?.phase = Phase::Queued(now);
+        let max_queued = self.admission.settings.max_queued;
+        let decisions = scheduler::schedule(&state.jobs, &state.ledger, max_queued, now);
+        let threads = match decisions.into_iter().next() {
+            Some((_, Decision::Start { threads, over_quota: None })) => Some(threads),
+            _ => None,
+        };
+        state.jobs.get_mut(&self.id)?.phase = if threads.is_some() {
+            Phase::Running { over_quota: None }
+        } else {
+            Phase::Negotiating
+        };
+        threads
+    }
+
     /// Charges the growth of git's total `usage`. Returns the quota that the job now exceeds.
     pub(crate) fn report(&self, usage: ResourceUsage) -> Option<ExceededQuota> {
         let mut guard = self.admission.state.lock();

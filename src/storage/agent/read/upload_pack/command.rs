@@ -9,17 +9,20 @@ use trued_model::wire::read::{CloneFilter, ReadService};
 use super::{Exchange, ReadOptions};
 use crate::replica::store::ReplicaStore;
 
+/// `settings` of the form `KEY=VALUE` override all others.
 pub(super) fn build_command(
     store: &ReplicaStore,
     path: &Path,
     options: &ReadOptions,
     exchange: Exchange,
+    settings: Vec<String>,
 ) -> GitCommand {
-    let arguments = if options.service == ReadService::UploadArchive {
-        vec!["upload-archive".into(), ".".into()]
+    let mut arguments: Vec<_> = settings.into_iter().flat_map(config_args).collect();
+    if options.service == ReadService::UploadArchive {
+        arguments.extend(["upload-archive".into(), ".".into()]);
     } else {
-        upload_pack_arguments(exchange, &options.filters)
-    };
+        arguments.extend(upload_pack_arguments(exchange, &options.filters));
+    }
     let mut command = options.git(store).command(Some(path), arguments);
     for pattern in options.hidden_refs.patterns() {
         command = command.setting("transfer.hideRefs", pattern);
@@ -38,7 +41,6 @@ pub(super) fn build_command(
 /// Builds the `upload-pack` arguments, overriding every setting that the repository's configuration
 /// could change.
 fn upload_pack_arguments(exchange: Exchange, filters: &[CloneFilter]) -> Vec<OsString> {
-    let config_args = |setting: String| ["-c".into(), setting.into()];
     let mut arguments: Vec<OsString> = Vec::new();
     // Git's 5 s would be too late for Node.js, whose idle timeout is also 5 s.
     arguments.extend(config_args("uploadpack.keepAlive=2".to_owned()));
@@ -54,4 +56,8 @@ fn upload_pack_arguments(exchange: Exchange, filters: &[CloneFilter]) -> Vec<OsS
     }
     arguments.push(".".into());
     arguments
+}
+
+fn config_args(setting: String) -> [OsString; 2] {
+    ["-c".into(), setting.into()]
 }

@@ -1,7 +1,8 @@
 //! Holds git before it builds a pack, and writes the messages that the client sees meanwhile.
 //!
-//! The gate is a `packObjectsHook` that waits on a socket. At that point negotiation has ended and
-//! the side band is open, which is the only position where every Git client accepts messages.
+//! Only a request that finds no free slot gets a gate, which is a `packObjectsHook` that waits on a
+//! socket. At that point negotiation has ended and the side band is open, which is the only
+//! position where every Git client accepts messages.
 
 use std::io;
 use std::os::unix::net::UnixStream as StdUnixStream;

@@ -6,13 +6,15 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use trued_git::pktline::{self, LENGTH_PREFIX_LEN, MAX_PACKET_SIZE};
+use trued_git::pktline;
 use trued_git::refs::{ListedRef, Peeled, RefLister, RefView};
 use trued_model::fleet::ObjectFormat;
 use trued_model::hidden_refs::HiddenRefs;
 use trued_model::push::HEAD;
 use trued_model::wire::{RpcError, RpcErrorCode};
 use trued_runtime::memory::Reservation;
+
+use super::lines::{read_command, read_line, write_line};
 
 /// Maximum bytes of a listing, which is built in memory: about 200,000 refs.
 const MAX_SIZE: usize = 16 << 20;
@@ -94,26 +96,7 @@ impl Listing {
     /// Parses a complete request of protocol 2. Returns `None` unless it is a plain `ls-refs` for a
     /// repository of this format.
     pub(super) fn parse(mut request: &[u8], format: ObjectFormat) -> Option<Self> {
-        let mut has_command = false;
-        // SHA-1 is the default.
-        let mut has_format = format == ObjectFormat::Sha1;
-        while request != pktline::FLUSH {
-            if let Some(arguments) = request.strip_prefix(pktline::DELIMITER) {
-                request = arguments;
-                break;
-            }
-            let line = read_line(&mut request)?;
-            if line == b"command=ls-refs" && !has_command {
-                has_command = true;
-            } else if line.strip_prefix(b"object-format=") == Some(format.as_str().as_bytes()) {
-                has_format = true;
-            } else if !line.starts_with(b"agent=") && !line.starts_with(b"server-option=") {
-                return None;
-            }
-        }
-        if !has_command || !has_format {
-            return None;
-        }
+        read_command(&mut request, "ls-refs", format)?;
 
         let mut peel = false;
         let mut symrefs = false;
@@ -260,26 +243,6 @@ impl ListingWriter<'_> {
 
 fn attribute(name: &str, value: Option<&String>) -> String {
     value.map(|value| format!(" {name}:{value}")).unwrap_or_default()
-}
-
-/// Appends a packet that consists of `parts` and a newline.
-fn write_line(out: &mut Vec<u8>, parts: &[&[u8]]) {
-    let len = LENGTH_PREFIX_LEN + parts.iter().map(|part| part.len()).sum::<usize>() + 1;
-    out.extend_from_slice(format!("{len:04x}").as_bytes());
-    for part in parts {
-        out.extend_from_slice(part);
-    }
-    out.push(b'\n');
-}
-
-/// Removes the first packet and returns its text. Returns `None` unless it is a plain line: git
-/// stops reading a line at a NUL.
-fn read_line<'a>(request: &mut &'a [u8]) -> Option<&'a [u8]> {
-    let (packet, rest) = pktline::split(request)?;
-    *request = rest;
-    let payload = &packet[LENGTH_PREFIX_LEN..];
-    let line = payload.strip_suffix(b"\n").unwrap_or(payload);
-    (packet.len() < MAX_PACKET_SIZE && !line.iter().any(u8::is_ascii_control)).then_some(line)
 }
 
 fn declined(reason: &str) -> RpcError {

@@ -1,9 +1,10 @@
 //! Runs git for one read: feeds it the request, waits for admission, and writes its output to a
-//! spool, from which one or more responses are served. Most listings need no git; see [`direct`].
-//! [`content`] answers content queries.
+//! spool, from which one or more responses are served. Most listings and fetches need no git; see
+//! [`direct`] and [`packer`]. [`content`] answers content queries.
 
 mod content;
 mod direct;
+mod packer;
 
 use std::ffi::OsString;
 use std::path::Path;
@@ -52,6 +53,8 @@ const VALIDATION_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum bytes of output of that check, which prints at most one object ID.
 const MAX_VALIDATION_OUTPUT: usize = 1024;
 const BLOCK_SIZE: usize = Frame::FULL_PAYLOAD;
+/// Lets git write several blocks between two reads.
+const PIPE_SIZE: usize = 256 << 10;
 /// How long output may wait for more to fill its block, once the pack has started. Git writes a
 /// pack in small pieces, and relaying a block costs about the same whatever its size.
 const FILL_TIME: Duration = Duration::from_millis(10);
@@ -96,24 +99,49 @@ pub(super) struct Progress {
     /// Total time spent waiting for readers.
     blocked: Duration,
     deprioritized: bool,
+    /// See [`super::fetch::Fetch::is_snapshot`].
+    is_snapshot: bool,
 }
 
 impl Producer {
     /// Starts git, with a gate if admission control can delay it.
-    pub(super) fn start_git(&self) -> Result<(RunningGit, Option<Gate>), GitFailure> {
+    pub(super) fn start_git(
+        &self,
+        body: &RequestBody,
+    ) -> Result<(RunningGit, Option<Gate>), GitFailure> {
         let cannot_start = |error: &dyn std::error::Error| interrupted(error_chain(error));
-        let path = &self.source.repository;
-        let command = build_command(&self.server.store, path, &self.options, self.exchange);
-        let is_gated = self.ticket.is_some()
+        let needs_slot = self.ticket.is_some()
             && self.server.admission.mode() != AdmissionMode::Off
             && !matches!(self.summary.operation, Operation::List | Operation::Archive);
-        let (command, gate) = if is_gated {
+        // Git runs the gate in a shell, which a request that need not wait can do without.
+        let threads = (needs_slot && body.is_complete()).then(|| self.try_take_slot()).flatten();
+        let mut settings = Vec::from_iter(threads.map(|threads| format!("pack.threads={threads}")));
+        if self.progress.is_snapshot {
+            settings.push("pack.window=0".to_owned());
+        }
+        let path = &self.source.repository;
+        let command =
+            build_command(&self.server.store, path, &self.options, self.exchange, settings);
+        let (command, gate) = if needs_slot && threads.is_none() {
             let (command, gate) = Gate::install(command).map_err(|error| cannot_start(&error))?;
             (command, Some(gate))
         } else {
             (command, None)
         };
-        Ok((command.spawn().map_err(|error| cannot_start(&error))?, gate))
+        let git = command.spawn().map_err(|error| cannot_start(&error))?;
+        if let Some(stdout) = &git.stdout {
+            // Fails if this user has many large pipes, which only costs time.
+            let _ = rustix::pipe::fcntl_setpipe_size(stdout, PIPE_SIZE);
+        }
+        Ok((git, gate))
+    }
+
+    /// Lets git answer a request that the agent has declined.
+    async fn run_git(self, body: RequestBody, pin: PackPin) {
+        match self.start_git(&body) {
+            Ok((git, gate)) => self.run(git, gate, body, pin).await,
+            Err(failure) => self.finish(Err(failure)).await,
+        }
     }
 
     /// Runs until git exits, the last reader leaves or the agent stops.
@@ -148,6 +176,8 @@ impl Producer {
             None => return,
         };
         drop(pin);
+        // A round of negotiation says nothing about the cost of a pack.
+        self.ticket.take_if(|_| !self.progress.output.has_data());
         self.finish(result).await;
     }
 
@@ -363,6 +393,17 @@ impl Producer {
         Ok(threads.map_or(max_threads, |threads| threads.min(max_threads)))
     }
 
+    /// Takes a slot if that needs no wait. Returns the number of threads that git may use.
+    fn try_take_slot(&self) -> Option<usize> {
+        let max_threads = self.options.git(&self.server.store).max_threads();
+        let mode = self.server.admission.mode();
+        let Some(ticket) = self.ticket.as_ref().filter(|_| mode != AdmissionMode::Off) else {
+            return Some(max_threads);
+        };
+        let threads = ticket.try_start()?;
+        Some(if mode == AdmissionMode::Enforce { threads.min(max_threads) } else { max_threads })
+    }
+
     /// Waits for a slot. Returns the job's share of threads, if admission control is enforced.
     async fn take_slot(&mut self, git: Option<&RunningGit>) -> Result<Option<usize>, GitFailure> {
         let mode = self.server.admission.mode();
@@ -536,7 +577,8 @@ impl Producer {
             return false;
         }
         let path = &self.source.repository;
-        let command = build_command(&self.server.store, path, &self.options, self.exchange);
+        let command =
+            build_command(&self.server.store, path, &self.options, self.exchange, Vec::new());
         let exit = command.run(b"0000", MAX_VALIDATION_OUTPUT, VALIDATION_TIMEOUT, cancel).await;
         exit.is_ok_and(|exit| !exit.ok())
     }

@@ -1,6 +1,6 @@
 //! Parses an `upload-pack` request, to classify it and to recognize identical requests.
 //!
-//! Git receives the original bytes and alone rejects a request. A request that this parser does not
+//! Git alone rejects a request, from the original bytes. A request that this parser does not
 //! fully understand is served without the cache.
 
 use std::collections::BTreeSet;

@@ -52,7 +52,7 @@ impl ReadResponse {
         if self.pin.as_ref().is_some_and(|pin| pin.eviction().is_cancelled()) {
             item = SpoolItem::Exit(Err(evicted()));
         }
-        if let Some(pack) = &mut self.pack
+        if let Some(pack) = self.pack.as_mut().filter(|_| !self.reader.is_checked())
             && let Err(failure) = pack.observe(&item).await
         {
             item = SpoolItem::Exit(Err(failure));
@@ -86,6 +86,9 @@ impl ReadResponse {
 
 impl Drop for ReadResponse {
     fn drop(&mut self) {
+        if let Some(pack) = self.pack.take().filter(|_| !self.reader.is_checked()) {
+            pack.finish();
+        }
         let Some(log) = &self.log else { return };
         let waited = self.reader.time_queued();
         log.update(|record| {

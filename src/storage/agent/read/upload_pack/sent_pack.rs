@@ -1,4 +1,5 @@
-//! Follows a pack on its way to a client, for the [pack verifier](crate::read::pack_verifier).
+//! Follows a pack from git on its way to a client, for the
+//! [pack verifier](crate::read::pack_verifier).
 
 use std::sync::Arc;
 
@@ -22,7 +23,6 @@ use crate::replica::store::check_queue::PackResponse;
 const MAX_INFLATION: u64 = 16;
 const FREE_BYTES: u64 = 4 << 20;
 
-/// Reports the response to the verifier when dropped.
 pub(super) struct SentPack {
     store: Arc<ReplicaStore>,
     response: PackResponse,
@@ -84,10 +84,9 @@ impl SentPack {
             Err(_) => Ok(()),
         }
     }
-}
 
-impl Drop for SentPack {
-    fn drop(&mut self) {
+    /// Reports the response to the verifier.
+    pub(super) fn finish(self) {
         let checks = &self.store.pack_checks;
         let response = &self.response;
         let size = self.store.inventory.bytes(response.repository);

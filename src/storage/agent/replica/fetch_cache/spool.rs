@@ -58,6 +58,8 @@ struct SpoolState {
     next_reader: u64,
     /// Whether a new reader could not get the whole response.
     closed: bool,
+    /// Whether the writer checks all stored bytes that it copies.
+    is_checked: bool,
     notice: Option<Notice>,
     queued: Option<QueueTime>,
     exit: Option<Result<(), GitFailure>>,
@@ -333,6 +335,20 @@ impl SpoolWriter {
         }
     }
 
+    /// Declares the response a pack of about `bytes` from the packer. A large one stays in the cache
+    /// only if another request has wanted it too.
+    pub(crate) fn begin_checked_pack(&mut self, bytes: u64) {
+        let is_cheap =
+            bytes > WINDOW_SIZE && self.fill.as_ref().is_some_and(|fill| !fill.is_repeated());
+        let mut state = self.spool.state.lock();
+        state.is_checked = true;
+        if is_cheap && state.readers.len() <= 1 {
+            state.closed = true;
+            drop(state);
+            self.stop_caching();
+        }
+    }
+
     /// Extends the file to the whole response. On failure, stops caching and returns `false`.
     async fn write_to_disk(&mut self) -> bool {
         let Some(fill) = &self.fill else { return false };
@@ -431,6 +447,11 @@ impl SpoolReader {
                 ReadStep::Wait => written.await,
             }
         }
+    }
+
+    /// See [`SpoolWriter::begin_checked_pack`].
+    pub(crate) fn is_checked(&self) -> bool {
+        self.spool.state.lock().is_checked
     }
 
     /// Returns how long the producer has been in the admission queue since this reader attached.

@@ -11,11 +11,13 @@ use std::process::{Child, Command, ExitCode, Stdio};
 use std::time::Duration;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use trued_git::lfs::{MAX_POINTER_SIZE, Pointer, parse_pointer};
 use trued_model::ByteSize;
 use trued_model::humanize::truncate;
 use trued_model::wire::push::LfsPointer;
-use trued_pack::{Declined, FileFilter, IndexCache, NewPack, ObjectStore, TipChanges};
+use trued_pack::{Declined, FileFilter, IndexCache, NewPack, ObjectStore, TipChanges, fetch};
 
 use super::message::{self, Answer, PackSummary, Request, Response, Task};
 
@@ -70,8 +72,9 @@ pub(super) fn serve(mut socket: &UnixStream) -> io::Result<()> {
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(()),
             result => result?,
         };
-        let (answer, parts) = perform(&request, &body, &mut indexes)
-            .unwrap_or_else(|reason| (Answer::Declined(reason.to_string()), Vec::new()));
+        let (answer, parts) = perform(&request, &body, &mut indexes).unwrap_or_else(|reason| {
+            (Answer::Declined((&reason).into(), reason.to_string()), Vec::new())
+        });
 
         let [nanos, ..] = read_numbers(schedstat.as_ref());
         let cpu = Duration::from_nanos(nanos.saturating_sub(reported_nanos));
@@ -133,7 +136,28 @@ fn perform(
             let store = open_with_staged(request, staged.as_deref(), indexes)?;
             Ok((Answer::Ancestors(trued_pack::are_ancestors(&store, pairs)), Vec::new()))
         }
+        Task::PlanFetch => {
+            let mut store = ObjectStore::open(objects, *hash, indexes)?;
+            answer_encoded(body, |request| fetch::plan(&mut store, &request))
+        }
+        Task::Recode => {
+            let mut store = ObjectStore::open(objects, *hash, indexes)?;
+            answer_encoded(body, |recipes: Vec<_>| fetch::recode(&mut store, &recipes))
+        }
     }
+}
+
+fn answer_encoded<Q: DeserializeOwned, A: Serialize>(
+    body: &[u8],
+    answer: impl FnOnce(Q) -> Result<A, Declined>,
+) -> Result<(Answer, Vec<Vec<u8>>), Declined> {
+    let malformed = |error: postcard::Error| Declined::Unreadable(error.to_string());
+    let answer = answer(postcard::from_bytes(body).map_err(malformed)?)?;
+    let body = postcard::to_allocvec(&answer).map_err(malformed)?;
+    if body.len() > message::MAX_BODY_BYTES {
+        return Err(Declined::Limit("the size of an answer"));
+    }
+    Ok((Answer::Encoded, vec![body]))
 }
 
 fn open_with_staged(

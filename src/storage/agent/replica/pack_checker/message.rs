@@ -13,9 +13,11 @@ use serde::{Deserialize, Serialize};
 use trued_model::wire::push::LfsPointer;
 use trued_pack::{BlobMode, CommitPair, HashKind, NewPack, Push, TipChanges};
 
+use super::DeclineReason;
+
 const MAX_HEADER_BYTES: usize = 1 << 20;
 /// Exceeds the largest pack that [`trued_pack`] writes, with its index.
-const MAX_BODY_BYTES: usize = 32 << 20;
+pub(super) const MAX_BODY_BYTES: usize = 32 << 20;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Request {
@@ -53,6 +55,9 @@ pub(super) enum Task {
         staged: Option<PathBuf>,
         pairs: Vec<CommitPair>,
     },
+    /// The bodies of these two and of their answers are in `postcard`'s format.
+    PlanFetch,
+    Recode,
 }
 
 impl Task {
@@ -64,6 +69,8 @@ impl Task {
             Self::Peel(_) => "peel",
             Self::ReadFile { .. } => "file",
             Self::Ancestry { .. } => "ancestry",
+            Self::PlanFetch => "fetch",
+            Self::Recode => "recode",
         }
     }
 }
@@ -79,7 +86,9 @@ pub(super) struct Response {
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Answer {
-    Declined(String),
+    Declined(DeclineReason, String),
+    /// The body is the answer.
+    Encoded,
     Accepted {
         /// `None` if the push needs no pack.
         pack: Option<PackSummary>,

@@ -35,10 +35,7 @@ impl Producer {
         };
         match answered {
             Ok(true) => self.finish(Ok(())).await,
-            Ok(false) => match self.start_git() {
-                Ok((git, gate)) => self.run(git, gate, body, pin).await,
-                Err(failure) => self.finish(Err(failure)).await,
-            },
+            Ok(false) => self.run_git(body, pin).await,
             Err(failure) => self.finish(Err(failure)).await,
         }
     }

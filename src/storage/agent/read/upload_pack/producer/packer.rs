@@ -1,0 +1,329 @@
+//! Answers clones and fetches with [the packer](trued_pack::fetch), and starts git for those that
+//! it declines.
+//!
+//! Everything that can decline precedes the first byte of output. That work needs no slot, because
+//! the pack checker limits it. The download then holds neither a checker nor a pin on the packs.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use trued_git::io_error::read_error;
+use trued_git::pktline::{self, LENGTH_PREFIX_LEN};
+use trued_git::refs::{Peeled, RefLister};
+use trued_git::{ResourceUsage, UsageMeter, hash_kind};
+use trued_model::ByteSize;
+use trued_model::hidden_refs::HiddenRefs;
+use trued_model::id::RepositoryId;
+use trued_model::wire::read::{FailureKind, GitFailure, RefState};
+use trued_model::wire::{RpcError, RpcErrorCode};
+use trued_pack::ObjectId;
+use trued_pack::fetch::{PackPlan, PackStream, StreamError};
+use trued_runtime::blocking;
+use trued_runtime::memory::{MemoryBudget, Reservation};
+
+use super::{BLOCK_SIZE, Producer, hung, interrupted};
+use crate::read::upload_pack::body::RequestBody;
+use crate::read::upload_pack::evicted;
+use crate::read::upload_pack::fetch::{Fetch, parse_id};
+use crate::replica::fetch_cache::MAX_RECODED_BYTES;
+use crate::replica::pack_checker::DeclineReason;
+use crate::replica::pins::PackPin;
+use crate::replica::ref_cache::RefSource;
+use crate::replica::ref_check;
+use crate::replica::store::ReplicaStore;
+
+/// Blocks that one blocking call assembles.
+const BATCH_BLOCKS: usize = 4;
+/// How long the disk may take for them.
+const DISK_TIMEOUT: Duration = Duration::from_secs(30);
+/// Estimated CPU time to assemble and relay one block.
+const CPU_PER_BLOCK: Duration = Duration::from_micros(100);
+/// With more tags, reading their refs costs as much as starting git.
+const MAX_TAGS: usize = 200_000;
+
+/// A response that nothing can decline any more.
+struct Prepared {
+    preamble: Vec<u8>,
+    pack: Option<Arc<Mutex<PackStream>>>,
+    /// About the size of the pack.
+    bytes: u64,
+    memory: ByteSize,
+    _reservation: Reservation,
+}
+
+impl Producer {
+    /// Runs until the response is complete, the last reader leaves or the agent stops.
+    pub(in crate::read::upload_pack) async fn fetch(mut self, body: RequestBody, pin: PackPin) {
+        let fetch = body.is_complete().then(|| {
+            let format = self.source.format;
+            Fetch::parse(&body.head, self.options.version(), format, &self.options.filters)
+        });
+        let fetch = fetch.flatten();
+        let meter = Arc::new(UsageMeter::default());
+        let shutdown = self.server.tasks.token();
+        let prepared = match &fetch {
+            Some(fetch) => shutdown.run_until_cancelled(self.prepare(fetch, &meter)).await,
+            None => Some(Err(DeclineReason::Unsupported)),
+        };
+        let mut prepared = match prepared {
+            Some(Ok(prepared)) => prepared,
+            Some(Err(reason)) => {
+                self.server.store.pack_checker.count_decline(reason);
+                self.progress.is_snapshot = fetch.is_some_and(|fetch| fetch.is_snapshot());
+                return self.run_git(body, pin).await;
+            }
+            None => return,
+        };
+        drop(body);
+        pin.release_packs();
+        // The memory budget limits slow downloads.
+        self.permit = None;
+
+        let eviction = pin.eviction();
+        let abandoned = self.spool.abandoned();
+        let result = tokio::select! {
+            result = self.write_response(&mut prepared, &meter) => Some(result),
+            () = eviction.cancelled() => Some(Err(evicted())),
+            () = abandoned => None,
+            () = shutdown.cancelled() => return,
+        };
+        if let Some(result) = result {
+            return self.finish(result).await;
+        }
+        if let Some(pack) = prepared.pack {
+            let checked = blocking::run(move || pack.lock().abandon());
+            if let Ok(Err(error)) = checked.await {
+                diagnose(&self.server.store, self.id, error);
+            }
+        }
+    }
+
+    async fn prepare(
+        &self,
+        fetch: &Fetch,
+        meter: &Arc<UsageMeter>,
+    ) -> Result<Prepared, DeclineReason> {
+        let mut request = fetch.request.clone();
+        let hidden = fetch.includes_tags.then(|| self.options.hidden_refs.clone());
+        let expected = self.options.expected_refs;
+        let answer = self.ask_checker(meter, move |store, source, meter| {
+            if let Some(hidden) = &hidden {
+                let tags = list_tags(store, source, hidden, expected);
+                request.tags = tags.map_err(|_| DeclineReason::Objects)?;
+            }
+            store.pack_checker.plan_fetch(&source.repository, source.format, &request, meter)
+        });
+        let answer = answer.await?;
+
+        let preamble = fetch.preamble(&answer);
+        let mut reservation = MemoryBudget::process().account(&self.options.client).empty();
+        let Some(plan) = answer.plan else {
+            let memory = ByteSize::ZERO;
+            return Ok(Prepared {
+                preamble,
+                pack: None,
+                bytes: 0,
+                memory,
+                _reservation: reservation,
+            });
+        };
+        let buffered = usize::try_from(plan.stored_bytes).unwrap_or(usize::MAX);
+        let buffered = buffered.min(2 * BATCH_BLOCKS * BLOCK_SIZE);
+        reservation.grow(plan.memory() + buffered).map_err(|_| DeclineReason::Busy)?;
+        let recoded = self.recode(&plan, &mut reservation, meter).await?;
+        let recoded_bytes: usize = recoded.iter().map(Bytes::len).sum();
+        let bytes = plan.stored_bytes + recoded_bytes as u64;
+        let memory = ByteSize::from_usize(plan.memory() + buffered + recoded_bytes);
+
+        let objects = self.source.repository.join("objects");
+        let hash = hash_kind(self.source.format);
+        // A pack that a repack has replaced can be deleted at any time.
+        let opened = blocking::run(move || PackStream::open(&objects, hash, plan, recoded)).await;
+        let pack = opened.ok().and_then(Result::ok).ok_or(DeclineReason::Objects)?;
+        Ok(Prepared {
+            preamble,
+            pack: Some(Arc::new(Mutex::new(pack))),
+            bytes,
+            memory,
+            _reservation: reservation,
+        })
+    }
+
+    /// Runs a blocking call to the pack checker, once it is this request's turn.
+    async fn ask_checker<T: Send + 'static>(
+        &self,
+        meter: &Arc<UsageMeter>,
+        ask: impl FnOnce(&ReplicaStore, &RefSource, &UsageMeter) -> Result<T, DeclineReason>
+        + Send
+        + 'static,
+    ) -> Result<T, DeclineReason> {
+        let store = Arc::clone(&self.server.store);
+        let source = self.source.clone();
+        let meter = Arc::clone(meter);
+        let permit = store.pack_checker.admit_fetch().await?;
+        let answer = blocking::run(move || {
+            let _permit = permit;
+            ask(&store, &source, &meter)
+        });
+        answer.await.map_err(|_| DeclineReason::Failed)?
+    }
+
+    /// Returns the results of the plan's recipes, and adds them to `memory`.
+    async fn recode(
+        &self,
+        plan: &PackPlan,
+        memory: &mut Reservation,
+        meter: &Arc<UsageMeter>,
+    ) -> Result<Vec<Bytes>, DeclineReason> {
+        let cache = &self.server.store.cache.recoded;
+        let cached = cache.get(self.id, &plan.recipes);
+        let missing = plan.recipes.iter().zip(&cached).filter(|(_, entry)| entry.is_none());
+        let missing: Vec<_> = missing.map(|(recipe, _)| *recipe).collect();
+        let mut total = 0;
+        let mut reserve = |bytes: usize| {
+            total += bytes;
+            if total > MAX_RECODED_BYTES {
+                return Err(DeclineReason::Limit);
+            }
+            memory.grow(bytes).map_err(|_| DeclineReason::Busy)
+        };
+        reserve(cached.iter().flatten().map(Bytes::len).sum())?;
+
+        let mut built = Vec::new();
+        while let recipes @ [_, ..] = missing.get(built.len()..).unwrap_or_default() {
+            // Git's work, unlike this, can be queued and run at a low priority.
+            if !built.is_empty() && self.charge(meter.total()) {
+                return Err(DeclineReason::Busy);
+            }
+            let asked = recipes.to_vec();
+            let batch = self.ask_checker(meter, move |store, source, meter| {
+                store.pack_checker.recode(&source.repository, source.format, &asked, meter)
+            });
+            let batch = batch.await?;
+            cache.insert(self.id, recipes, &batch);
+            reserve(batch.iter().map(Bytes::len).sum())?;
+            built.extend(batch);
+        }
+        let mut built = built.into_iter();
+        let entries = cached.into_iter().map(|entry| entry.or_else(|| built.next()));
+        entries.collect::<Option<_>>().ok_or(DeclineReason::Failed)
+    }
+
+    async fn write_response(
+        &mut self,
+        prepared: &mut Prepared,
+        meter: &UsageMeter,
+    ) -> Result<(), GitFailure> {
+        meter.add(ResourceUsage { cpu: Duration::ZERO, memory: prepared.memory });
+        self.charge(meter.total());
+        self.spool.begin_checked_pack(prepared.bytes);
+        // Rot that is found before any output lets the router try another replica unnoticed.
+        let mut blocks = self.read_batch(&mut prepared.pack).await?;
+        let mut preamble = std::mem::take(&mut prepared.preamble);
+        self.progress.output.scan(&preamble);
+
+        let must_queue = !blocks.is_empty() && self.try_take_slot().is_none();
+        if !must_queue && blocks.len() == 1 {
+            preamble.extend(blocks.drain(..).flatten());
+        }
+        self.send(preamble.into()).await?;
+        if must_queue {
+            self.take_slot(None).await?;
+        }
+        self.progress.output.enter_side_band();
+        while !blocks.is_empty() {
+            for block in blocks {
+                meter.add(ResourceUsage { cpu: CPU_PER_BLOCK, memory: ByteSize::ZERO });
+                self.send(block.into()).await?;
+            }
+            self.charge(meter.total());
+            blocks = self.read_batch(&mut prepared.pack).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the next packets of the pack, and leaves `None` after the last.
+    async fn read_batch(
+        &self,
+        pack: &mut Option<Arc<Mutex<PackStream>>>,
+    ) -> Result<Vec<Vec<u8>>, GitFailure> {
+        let Some(stream) = pack.clone() else { return Ok(Vec::new()) };
+        let read = blocking::run(move || {
+            let mut stream = stream.lock();
+            Ok((assemble(&mut stream)?, stream.is_finished()))
+        });
+        let read = tokio::time::timeout(DISK_TIMEOUT, read).await.map_err(|_| hung())?;
+        let read = read.map_err(|error| interrupted(error.to_string()))?;
+        let (blocks, is_finished) =
+            read.map_err(|error| diagnose(&self.server.store, self.id, error))?;
+        pack.take_if(|_| is_finished);
+        Ok(blocks)
+    }
+}
+
+/// Reads up to [`BATCH_BLOCKS`] packets. The last one is followed by the end of the response.
+fn assemble(pack: &mut PackStream) -> Result<Vec<Vec<u8>>, StreamError> {
+    let mut blocks = Vec::new();
+    while blocks.len() < BATCH_BLOCKS && !pack.is_finished() {
+        let mut block = Vec::with_capacity(BLOCK_SIZE);
+        block.extend_from_slice(pktline::KEEPALIVE);
+        pack.fill(&mut block, BLOCK_SIZE)?;
+        let length = format!("{:04x}", block.len());
+        block[..LENGTH_PREFIX_LEN].copy_from_slice(length.as_bytes());
+        if pack.is_finished() {
+            block.extend_from_slice(pktline::FLUSH);
+            // A cached block must not keep the unused capacity.
+            block.shrink_to_fit();
+        }
+        blocks.push(block);
+    }
+    Ok(blocks)
+}
+
+/// Flags the replica if the error is its fault, which sends the client's retry to another one.
+fn diagnose(store: &ReplicaStore, id: RepositoryId, error: StreamError) -> GitFailure {
+    let reason = error.to_string();
+    let is_corrupt = match error {
+        StreamError::Corrupt => true,
+        StreamError::Io(error) => {
+            read_error("cannot read a pack", &error).code == RpcErrorCode::Corrupt
+        }
+        StreamError::Malformed => false,
+    };
+    if !is_corrupt {
+        return interrupted(reason);
+    }
+    tracing::warn!(repository.id = id.0, reason, "cannot send a pack; replica flagged");
+    store.inventory.flag_corrupt(id);
+    GitFailure { kind: FailureKind::Transfer, reason }
+}
+
+/// Returns the visible refs that are or may be annotated tags, with their targets. Blocks.
+fn list_tags(
+    store: &ReplicaStore,
+    source: &RefSource,
+    hidden: &HiddenRefs,
+    expected: Option<RefState>,
+) -> Result<Vec<(ObjectId, Option<ObjectId>)>, RpcError> {
+    let view = match expected {
+        Some(expected) => ref_check::check_cached(store, source, expected)?,
+        None => store.ref_checks.read_refs(&store.refs, source)?,
+    };
+    let parse = |hex: &str| parse_id(hex, source.format);
+    let mut tags = Vec::new();
+    RefLister::open(&view)?.for_each(b"refs/tags/", hidden, |listed| {
+        let target = match &listed.peeled {
+            Peeled::NotATag => return Ok(()),
+            Peeled::To(target) => parse(target),
+            Peeled::Unknown => None,
+        };
+        tags.extend(listed.id.as_deref().and_then(parse).map(|id| (id, target)));
+        if tags.len() > MAX_TAGS {
+            return Err(RpcError::new(RpcErrorCode::Failed, "too many tags"));
+        }
+        Ok(())
+    })?;
+    Ok(tags)
+}
