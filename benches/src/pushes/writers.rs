@@ -199,6 +199,22 @@ impl Remote<'_> {
         Ok(times.concat())
     }
 
+    /// Fetches the first writer's repository into the bare repository `copy`, or clones it if
+    /// `copy` does not exist. Returns the duration. Fails unless the last push has arrived.
+    pub(crate) async fn time_read(&self, copy: &Path) -> anyhow::Result<Duration> {
+        let started = Instant::now();
+        if copy.exists() {
+            run(git(copy), &["fetch", "-q", "origin", "+refs/heads/*:refs/heads/*"]).await?;
+        } else {
+            let clone =
+                ["clone", "-q", "--bare", "--template=", &self.urls[0], &copy.to_string_lossy()];
+            run(git(&std::env::temp_dir()), &clone).await?;
+        }
+        let elapsed = started.elapsed();
+        self.verify_writer(0, &copy.to_string_lossy()).await?;
+        Ok(elapsed)
+    }
+
     /// Fails unless every branch is at its last pushed commit and the pull refs are hidden.
     pub(crate) async fn verify(&self) -> anyhow::Result<()> {
         for (index, url) in self.urls.iter().enumerate() {

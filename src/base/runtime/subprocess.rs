@@ -84,8 +84,8 @@ pub enum ProgramError {
 ///
 /// Mapped files do not count, nor does the address space that runtimes such as Go, Java and Node.js
 /// only reserve. A shell sets the limit and then becomes the program: a limit set from outside
-/// would miss the children that the program has already started.
-pub fn with_memory_limit(program: &Path, limit: Option<ByteSize>) -> std::process::Command {
+/// would miss a child that has already detached itself.
+fn with_memory_limit(program: &Path, limit: Option<ByteSize>) -> std::process::Command {
     let Some(limit) = limit else { return std::process::Command::new(program) };
     let inherited = getrlimit(Resource::Data).current.unwrap_or(u64::MAX);
     let kibibytes = inherited.min(limit.as_u64()) / 1024;
@@ -97,7 +97,7 @@ pub fn with_memory_limit(program: &Path, limit: Option<ByteSize>) -> std::proces
 }
 
 /// Runs a program until it exits or times out. If the future is dropped, a task on `reaper` kills
-/// the process group. See [`with_memory_limit`] for `max_memory`.
+/// the process group. `max_memory` limits the heap of each of its processes.
 pub async fn run(
     program: &Path,
     arguments: &[String],

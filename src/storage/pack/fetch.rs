@@ -88,6 +88,11 @@ pub struct PackPlan {
 }
 
 impl PackPlan {
+    /// Returns the number of files that its stream keeps open.
+    pub fn files(&self) -> usize {
+        self.packs.iter().flatten().count()
+    }
+
     /// Returns the memory that its stream needs, besides the results of the recipes.
     pub fn memory(&self) -> usize {
         self.steps.len() + self.objects as usize * size_of::<u64>() + stream::MAX_READ_LEN
@@ -171,7 +176,8 @@ fn plan_pack(
     let has_bitmaps = history.has_bitmaps();
     let is_clone = common.is_empty() && request.depth.is_none() && !wants.commits.is_empty();
     if is_clone && !has_bitmaps && history.reader.store.packed_objects() > MAX_WALKED_OBJECTS {
-        return Err(Declined::Unindexed);
+        let is_shallow = history.reader.store.has_bitmaps();
+        return Err(if is_shallow { Declined::Limit("a walk") } else { Declined::Unindexed });
     }
 
     let limit = if has_bitmaps { MAX_WALKED_COMMITS } else { usize::MAX };
@@ -202,11 +208,16 @@ fn plan_pack(
     }
     let mut tags = wants.tags.clone();
     for (tag, target) in &request.tags {
-        let target = target.map_or_else(|| Ok::<_, Declined>(history.reader.peel(*tag)?.0), Ok)?;
-        if target != *tag && sent.contains(history, target)? {
-            // Only the tag itself is certain about its target.
-            if history.reader.peel(*tag)?.0 == target {
-                tags.extend(Wants::peel(&mut history.reader, &[*tag])?.tags);
+        if let Some(target) = target
+            && !sent.contains(history, *target)?
+        {
+            continue;
+        }
+        // Only the tag itself is certain about its target.
+        let peeled = Wants::peel(&mut history.reader, &[*tag])?;
+        for target in peeled.commits.iter().chain(peeled.contents.iter().map(|(id, _)| id)) {
+            if sent.contains(history, *target)? {
+                tags.extend(&peeled.tags);
             }
         }
     }

@@ -33,8 +33,8 @@ const MAX_IDLE_CONNECTIONS: usize = 32;
 
 /// Size of a small receive buffer in bytes: one TLS record.
 const SMALL_BUFFER: usize = 16 * 1024;
-/// Size of a large receive buffer in bytes: one full frame.
-const LARGE_BUFFER: usize = 64 * 1024;
+/// Size of a large receive buffer in bytes: what an agent's socket holds.
+const LARGE_BUFFER: usize = 256 * 1024;
 /// Limit on concurrent responses with a large buffer.
 const MAX_LARGE_BUFFERS: usize = 32;
 /// Time without an acknowledgement after which a connection is closed. Same as in reqwest.

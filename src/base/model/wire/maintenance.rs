@@ -100,7 +100,7 @@ pub struct PackStats {
     /// Whether the replica has a bitmap and a commit-graph, or no objects that they would cover.
     pub indexed: bool,
     /// Bytes of the packs and loose objects that were added to the main pack: the one with a
-    /// bitmap, or else the largest. Cruft packs and packs that await deletion do not count.
+    /// bitmap, if there is one. Cruft packs and packs that await deletion do not count.
     /// Neither do a base and a shared top-up, beside which the main pack is the last one repacked.
     pub unpacked_bytes: ByteSize,
     /// Number of packs that a repack has replaced, and that await deletion.

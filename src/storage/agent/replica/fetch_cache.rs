@@ -30,7 +30,7 @@ use crate::traffic::admission::JobId;
 use recoded::RecodedEntries;
 use spool::{Spool, SpoolStorage};
 
-pub(crate) use recoded::MAX_RECODED_BYTES;
+pub(crate) use recoded::RECODED_CACHE_SIZE;
 pub(crate) use spool::{SpoolItem, SpoolReader, SpoolWriter};
 
 /// Lifetime of an entry. Hits do not extend it, which limits how long the cache can hide an

@@ -18,7 +18,7 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::Child;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use parking_lot::{Condvar, Mutex};
@@ -41,6 +41,8 @@ const MAX_CHILDREN: usize = 8;
 const MAX_MEMORY: ByteSize = ByteSize::mib(256);
 /// How long a request waits for a free child.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The same for a fetch, which git makes far more expensive. Node.js waits for 5 s.
+const FETCH_QUEUE_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long a child may be silent. Its work is bounded, so only a slow disk takes this long.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -74,6 +76,8 @@ pub(crate) struct PackChecker {
     freed: Condvar,
     /// Limits file reads and fetches to half of the slots, so that they cannot starve pushes.
     reads: Arc<Semaphore>,
+    /// Lets only one fetch that is over its quota compete for those.
+    over_quota: Arc<Semaphore>,
     pub(crate) metrics: PackCheckerMetrics,
 }
 
@@ -94,6 +98,7 @@ impl PackChecker {
             mode,
             max_memory: max_git_memory.map_or(MAX_MEMORY, |limit| limit.min(MAX_MEMORY)),
             reads: Arc::new(Semaphore::new(slots.len() / 2)),
+            over_quota: Arc::new(Semaphore::new(1)),
             free: Mutex::new(slots.collect()),
             freed: Condvar::new(),
             metrics: PackCheckerMetrics::default(),
@@ -227,10 +232,24 @@ impl PackChecker {
         }
     }
 
-    /// Waits briefly for a permit to hold during [`Self::plan_fetch`] or [`Self::recode`].
-    pub(crate) async fn admit_fetch(&self) -> Result<OwnedSemaphorePermit, DeclineReason> {
-        let permit = tokio::time::timeout(QUEUE_TIMEOUT, Arc::clone(&self.reads).acquire_owned());
-        permit.await.ok().and_then(Result::ok).ok_or(DeclineReason::Busy)
+    /// Waits briefly for the permits to hold during [`Self::plan_fetch`] or [`Self::recode`].
+    pub(crate) async fn admit_fetch(
+        &self,
+        is_over_quota: bool,
+    ) -> Result<Vec<OwnedSemaphorePermit>, DeclineReason> {
+        let acquire = async {
+            let mut permits = Vec::new();
+            for queue in is_over_quota.then_some(&self.over_quota).into_iter().chain([&self.reads])
+            {
+                permits.push(Arc::clone(queue).acquire_owned().await.ok()?);
+            }
+            Some(permits)
+        };
+        tokio::time::timeout(FETCH_QUEUE_TIMEOUT, acquire)
+            .await
+            .ok()
+            .flatten()
+            .ok_or(DeclineReason::Busy)
     }
 
     /// Runs [`trued_pack::fetch::plan`], and charges it to `meter`.
@@ -268,7 +287,14 @@ impl PackChecker {
         meter: &UsageMeter,
     ) -> Result<A, DeclineReason> {
         let body = postcard::to_allocvec(question).map_err(|_| DeclineReason::Failed)?;
-        let (response, body) = self.try_call(repository, format, task, &body)?;
+        let started = Instant::now();
+        let (response, body) =
+            self.try_call(repository, format, task, &body).inspect_err(|reason| {
+                // A child that had to be killed has reported nothing.
+                if *reason == DeclineReason::Failed {
+                    meter.add(ResourceUsage { cpu: started.elapsed(), memory: ByteSize::ZERO });
+                }
+            })?;
         // What the child has used is free again, and must not count as held by a slow download.
         meter.add(ResourceUsage { cpu: response.cpu, memory: ByteSize::ZERO });
         match response.answer {

@@ -308,6 +308,13 @@ impl Ticket {
         receiver
     }
 
+    /// Replaces the prediction of what git would use.
+    pub(crate) fn set_estimate(&self, estimate: ResourceUsage) {
+        if let Some(job) = self.admission.state.lock().jobs.get_mut(&self.id) {
+            job.estimate = estimate;
+        }
+    }
+
     /// Takes a slot if one is free, nobody waits and the job is within its quotas. Returns the job's
     /// share of threads.
     pub(crate) fn try_start(&self) -> Option<usize> {

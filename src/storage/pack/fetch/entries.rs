@@ -15,7 +15,7 @@ use crate::store::{MAIN_PACK, Place};
 
 /// Limits of what is recoded for one response. Git's search for deltas does more for the effort.
 const MAX_RECIPES: usize = 20_000;
-const MAX_RECODED_BYTES: u64 = 128 << 20;
+const MAX_INFLATED_BYTES: u64 = 128 << 20;
 /// Bounds the search for an earlier version of a path.
 const MAX_SKIPPED_VERSIONS: usize = 16;
 /// About two million entries.
@@ -301,7 +301,7 @@ impl Planner<'_, '_> {
     ) -> Result<(Option<Place>, Option<Link>), Declined> {
         let (base, link) = base.unzip();
         self.recoded_bytes = self.recoded_bytes.saturating_add(self.history.reader.size(id)?);
-        if self.recipes.len() == MAX_RECIPES || self.recoded_bytes > MAX_RECODED_BYTES {
+        if self.recipes.len() == MAX_RECIPES || self.recoded_bytes > MAX_INFLATED_BYTES {
             return Err(Declined::Limit("recoded objects"));
         }
         self.recipes.push(Recipe { id, base });

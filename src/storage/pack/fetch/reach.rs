@@ -15,6 +15,8 @@ use crate::{Declined, require};
 
 /// Bounds the stack.
 const MAX_TREE_DEPTH: usize = 256;
+/// Each parent multiplies the work, and only saves bytes.
+const MAX_COMPARED_PARENTS: usize = 16;
 
 #[derive(Default)]
 pub(super) struct Reach {
@@ -122,7 +124,7 @@ impl Reach {
             let links = history.links(*id)?;
             let parents = if links.parents.is_empty() { common.as_slice() } else { &links.parents };
             let mut trees = Vec::new();
-            for parent in parents {
+            for parent in parents.iter().take(MAX_COMPARED_PARENTS) {
                 trees.push(history.links(*parent)?.tree);
                 if !self.commits.contains(parent) {
                     self.edges.push(*parent);

@@ -123,13 +123,12 @@ impl PackStream {
         self.checksum.is_none() && self.head.is_empty()
     }
 
-    /// Checks the rest of the current entry. A client leaves at the first bad byte, which in a large
-    /// entry is long before its CRC is known.
-    pub fn abandon(&mut self) -> Result<(), StreamError> {
-        while let Some(rest) = self.rest {
-            self.consume(rest, MAX_READ_LEN)?;
+    /// Checks and discards up to `len` bytes of the current entry. Returns whether it has more.
+    pub fn skip_in_entry(&mut self, mut len: usize) -> Result<bool, StreamError> {
+        while let Some(rest) = self.rest.filter(|_| len > 0) {
+            len -= self.consume(rest, len)?.len();
         }
-        Ok(())
+        Ok(self.rest.is_some())
     }
 
     fn begin_entry(&mut self) -> Result<(), StreamError> {

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use trued_git::pktline::{DELIMITER, FLUSH};
+use trued_git::pktline::{self, DELIMITER, FLUSH};
 use trued_model::fleet::ObjectFormat;
 use trued_model::wire::read::CloneFilter;
 use trued_pack::ObjectId;
@@ -152,7 +152,10 @@ impl Fetch {
 
     /// Whether it asks for one version of each file, among which a search for deltas finds little.
     pub(super) fn is_snapshot(&self) -> bool {
-        self.request.depth.is_some_and(|depth| depth.get() == 1) && self.request.haves.is_empty()
+        let FetchRequest { wants, haves, depth, .. } = &self.request;
+        depth.is_some_and(|depth| depth.get() == 1)
+            && haves.is_empty()
+            && wants.iter().all(|id| *id == wants[0])
     }
 
     /// Returns the response up to the pack, or all of it if it has none.
@@ -180,7 +183,7 @@ impl Fetch {
         }
         if let Some(shallows) = &answer.shallows {
             write_line(out, &[b"shallow-info"]);
-            write_ids(out, "shallow ", shallows, "");
+            write_shallows(out, shallows);
             out.extend_from_slice(DELIMITER);
         }
         write_line(out, &[b"packfile"]);
@@ -188,7 +191,7 @@ impl Fetch {
 
     fn write_version_0(&self, out: &mut Vec<u8>, answer: &FetchAnswer) {
         if let (Some(_), Some(shallows)) = (self.request.depth, &answer.shallows) {
-            write_ids(out, "shallow ", shallows, "");
+            write_shallows(out, shallows);
             out.extend_from_slice(FLUSH);
         }
         if self.is_for_shallows {
@@ -219,5 +222,13 @@ pub(super) fn parse_id(hex: &str, format: ObjectFormat) -> Option<ObjectId> {
 fn write_ids(out: &mut Vec<u8>, before: &str, ids: &[ObjectId], after: &str) {
     for id in ids {
         write_line(out, &[format!("{before}{id}{after}").as_bytes()]);
+    }
+}
+
+/// Git ends these lines without a newline. A router compares them between the rounds of an SSH
+/// session, of which git may answer some.
+fn write_shallows(out: &mut Vec<u8>, ids: &[ObjectId]) {
+    for id in ids {
+        out.extend(pktline::packet(format!("shallow {id}").as_bytes()));
     }
 }

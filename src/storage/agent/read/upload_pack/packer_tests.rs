@@ -100,7 +100,7 @@ impl Response {
                 [1, data @ ..] => response.pack.extend(data),
                 [2, ..] => {}
                 [] => response.lines.push(String::from_utf8_lossy(packet).into_owned()),
-                text => response.lines.push(String::from_utf8_lossy(text).trim_end().to_owned()),
+                text => response.lines.push(String::from_utf8_lossy(text).into_owned()),
             }
             body = rest;
         }

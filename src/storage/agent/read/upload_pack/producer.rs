@@ -99,6 +99,8 @@ pub(super) struct Progress {
     /// Total time spent waiting for readers.
     blocked: Duration,
     deprioritized: bool,
+    /// What the packer has spent before it left the request to git.
+    declined_cpu: Duration,
     /// See [`super::fetch::Fetch::is_snapshot`].
     is_snapshot: bool,
 }
@@ -488,6 +490,7 @@ impl Producer {
 
     /// Charges and logs a total. Returns whether the read is over a quota.
     fn charge(&self, usage: ResourceUsage) -> bool {
+        let usage = ResourceUsage { cpu: usage.cpu + self.progress.declined_cpu, ..usage };
         if let Some(log) = &self.log {
             log.record_usage(usage);
         }

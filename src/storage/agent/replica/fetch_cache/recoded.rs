@@ -11,8 +11,8 @@ use parking_lot::Mutex;
 use trued_model::id::RepositoryId;
 use trued_pack::fetch::Recipe;
 
-/// The memory of all entries, and of those of one response.
-pub(crate) const MAX_RECODED_BYTES: usize = 64 << 20;
+/// The memory of all entries, in bytes. One response may need half of it.
+pub(crate) const RECODED_CACHE_SIZE: usize = 64 << 20;
 /// Approximate bytes of bookkeeping per entry.
 const ENTRY_OVERHEAD: usize = 256;
 
@@ -49,7 +49,7 @@ impl RecodedEntries {
                 state.bytes += entry.len() + ENTRY_OVERHEAD;
             }
         }
-        while state.bytes > MAX_RECODED_BYTES
+        while state.bytes > RECODED_CACHE_SIZE
             && let Some((_, evicted)) = state.repositories.pop_front()
         {
             state.bytes -= evicted.bytes;

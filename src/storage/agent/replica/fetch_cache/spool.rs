@@ -343,6 +343,7 @@ impl SpoolWriter {
         let mut state = self.spool.state.lock();
         state.is_checked = true;
         if is_cheap && state.readers.len() <= 1 {
+            // Under the same lock, so that nobody joins a response that follows its slowest reader.
             state.closed = true;
             drop(state);
             self.stop_caching();

@@ -1,8 +1,8 @@
 //! Answers clones and fetches with [the packer](trued_pack::fetch), and starts git for those that
 //! it declines.
 //!
-//! Everything that can decline precedes the first byte of output. That work needs no slot, because
-//! the pack checker limits it. The download then holds neither a checker nor a pin on the packs.
+//! Everything that can decline precedes the first byte of output. That work takes turns at the
+//! pack checker instead of a slot. The download then holds neither a checker nor a pin on the packs.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,7 +27,7 @@ use super::{BLOCK_SIZE, Producer, hung, interrupted};
 use crate::read::upload_pack::body::RequestBody;
 use crate::read::upload_pack::evicted;
 use crate::read::upload_pack::fetch::{Fetch, parse_id};
-use crate::replica::fetch_cache::MAX_RECODED_BYTES;
+use crate::replica::fetch_cache::RECODED_CACHE_SIZE;
 use crate::replica::pack_checker::DeclineReason;
 use crate::replica::pins::PackPin;
 use crate::replica::ref_cache::RefSource;
@@ -38,19 +38,26 @@ use crate::replica::store::ReplicaStore;
 const BATCH_BLOCKS: usize = 4;
 /// How long the disk may take for them.
 const DISK_TIMEOUT: Duration = Duration::from_secs(30);
-/// Estimated CPU time to assemble and relay one block.
-const CPU_PER_BLOCK: Duration = Duration::from_micros(100);
+/// Estimated CPU time to assemble and send them.
+const CPU_PER_BATCH: Duration = Duration::from_micros(400);
+/// A download that keeps more packs open also keeps its permit, which limits descriptors.
+const MAX_FREE_FILES: usize = 8;
 /// With more tags, reading their refs costs as much as starting git.
 const MAX_TAGS: usize = 200_000;
+
+/// Survives the cancellation of a blocking call.
+type SharedStream = Arc<Mutex<PackStream>>;
 
 /// A response that nothing can decline any more.
 struct Prepared {
     preamble: Vec<u8>,
-    pack: Option<Arc<Mutex<PackStream>>>,
+    pack: Option<SharedStream>,
+    /// The packs that it keeps open.
+    files: usize,
     /// About the size of the pack.
     bytes: u64,
     memory: ByteSize,
-    _reservation: Reservation,
+    reservation: Reservation,
 }
 
 impl Producer {
@@ -63,25 +70,29 @@ impl Producer {
         let fetch = fetch.flatten();
         let meter = Arc::new(UsageMeter::default());
         let shutdown = self.server.tasks.token();
+        let eviction = pin.eviction();
         let prepared = match &fetch {
-            Some(fetch) => shutdown.run_until_cancelled(self.prepare(fetch, &meter)).await,
+            Some(fetch) => tokio::select! {
+                prepared = self.prepare(fetch, &meter) => Some(prepared),
+                () = eviction.cancelled() => None,
+                () = shutdown.cancelled() => return,
+            },
             None => Some(Err(DeclineReason::Unsupported)),
         };
         let mut prepared = match prepared {
             Some(Ok(prepared)) => prepared,
             Some(Err(reason)) => {
                 self.server.store.pack_checker.count_decline(reason);
+                self.progress.declined_cpu = meter.total().cpu;
                 self.progress.is_snapshot = fetch.is_some_and(|fetch| fetch.is_snapshot());
                 return self.run_git(body, pin).await;
             }
-            None => return,
+            None => return self.finish(Err(evicted())).await,
         };
         drop(body);
         pin.release_packs();
-        // The memory budget limits slow downloads.
-        self.permit = None;
+        self.permit.take_if(|_| prepared.files <= MAX_FREE_FILES);
 
-        let eviction = pin.eviction();
         let abandoned = self.spool.abandoned();
         let result = tokio::select! {
             result = self.write_response(&mut prepared, &meter) => Some(result),
@@ -90,14 +101,19 @@ impl Producer {
             () = shutdown.cancelled() => return,
         };
         if let Some(result) = result {
-            return self.finish(result).await;
+            // The model of costs must keep predicting git's, which are far higher.
+            self.ticket = None;
+            self.finish(result).await;
+        } else if let Some(pack) = prepared.pack.filter(|_| self.progress.output.has_data()) {
+            shutdown.run_until_cancelled(self.check_abandoned(pack, &meter)).await;
         }
-        if let Some(pack) = prepared.pack {
-            let checked = blocking::run(move || pack.lock().abandon());
-            if let Ok(Err(error)) = checked.await {
-                diagnose(&self.server.store, self.id, error);
-            }
-        }
+    }
+
+    /// Checks the rest of the current entry, at the client's expense. A client leaves at the first
+    /// bad byte, which in a large entry is long before its CRC is known.
+    async fn check_abandoned(&self, pack: SharedStream, meter: &UsageMeter) {
+        let skip = |pack: &mut PackStream| pack.skip_in_entry(BATCH_BLOCKS * BLOCK_SIZE);
+        while let Ok(true) = self.read(&pack, meter, skip).await {}
     }
 
     async fn prepare(
@@ -119,36 +135,31 @@ impl Producer {
 
         let preamble = fetch.preamble(&answer);
         let mut reservation = MemoryBudget::process().account(&self.options.client).empty();
-        let Some(plan) = answer.plan else {
-            let memory = ByteSize::ZERO;
-            return Ok(Prepared {
-                preamble,
-                pack: None,
-                bytes: 0,
-                memory,
-                _reservation: reservation,
-            });
+        reservation.grow(preamble.len()).map_err(|_| DeclineReason::Busy)?;
+        let mut prepared = Prepared {
+            preamble,
+            pack: None,
+            files: 0,
+            bytes: 0,
+            memory: ByteSize::ZERO,
+            reservation,
         };
+        let Some(plan) = answer.plan else { return Ok(prepared) };
         let buffered = usize::try_from(plan.stored_bytes).unwrap_or(usize::MAX);
         let buffered = buffered.min(2 * BATCH_BLOCKS * BLOCK_SIZE);
-        reservation.grow(plan.memory() + buffered).map_err(|_| DeclineReason::Busy)?;
-        let recoded = self.recode(&plan, &mut reservation, meter).await?;
+        prepared.reservation.grow(plan.memory() + buffered).map_err(|_| DeclineReason::Busy)?;
+        let recoded = self.recode(&plan, &mut prepared.reservation, meter).await?;
         let recoded_bytes: usize = recoded.iter().map(Bytes::len).sum();
-        let bytes = plan.stored_bytes + recoded_bytes as u64;
-        let memory = ByteSize::from_usize(plan.memory() + buffered + recoded_bytes);
+        prepared.files = plan.files();
+        prepared.bytes = plan.stored_bytes + recoded_bytes as u64;
+        prepared.memory = ByteSize::from_usize(plan.memory() + buffered + recoded_bytes);
 
         let objects = self.source.repository.join("objects");
         let hash = hash_kind(self.source.format);
         // A pack that a repack has replaced can be deleted at any time.
         let opened = blocking::run(move || PackStream::open(&objects, hash, plan, recoded)).await;
         let pack = opened.ok().and_then(Result::ok).ok_or(DeclineReason::Objects)?;
-        Ok(Prepared {
-            preamble,
-            pack: Some(Arc::new(Mutex::new(pack))),
-            bytes,
-            memory,
-            _reservation: reservation,
-        })
+        Ok(Prepared { pack: Some(Arc::new(Mutex::new(pack))), ..prepared })
     }
 
     /// Runs a blocking call to the pack checker, once it is this request's turn.
@@ -162,7 +173,8 @@ impl Producer {
         let store = Arc::clone(&self.server.store);
         let source = self.source.clone();
         let meter = Arc::clone(meter);
-        let permit = store.pack_checker.admit_fetch().await?;
+        let is_over_quota = self.charge(meter.total());
+        let permit = store.pack_checker.admit_fetch(is_over_quota).await?;
         let answer = blocking::run(move || {
             let _permit = permit;
             ask(&store, &source, &meter)
@@ -184,7 +196,7 @@ impl Producer {
         let mut total = 0;
         let mut reserve = |bytes: usize| {
             total += bytes;
-            if total > MAX_RECODED_BYTES {
+            if total > RECODED_CACHE_SIZE / 2 {
                 return Err(DeclineReason::Limit);
             }
             memory.grow(bytes).map_err(|_| DeclineReason::Busy)
@@ -193,10 +205,6 @@ impl Producer {
 
         let mut built = Vec::new();
         while let recipes @ [_, ..] = missing.get(built.len()..).unwrap_or_default() {
-            // Git's work, unlike this, can be queued and run at a low priority.
-            if !built.is_empty() && self.charge(meter.total()) {
-                return Err(DeclineReason::Busy);
-            }
             let asked = recipes.to_vec();
             let batch = self.ask_checker(meter, move |store, source, meter| {
                 store.pack_checker.recode(&source.repository, source.format, &asked, meter)
@@ -218,48 +226,67 @@ impl Producer {
     ) -> Result<(), GitFailure> {
         meter.add(ResourceUsage { cpu: Duration::ZERO, memory: prepared.memory });
         self.charge(meter.total());
+        if let Some(ticket) = &self.ticket {
+            let batches = prepared.bytes / (BATCH_BLOCKS * BLOCK_SIZE) as u64;
+            let cpu = meter.total().cpu + CPU_PER_BATCH * batches.try_into().unwrap_or(u32::MAX);
+            ticket.set_estimate(ResourceUsage { cpu, memory: prepared.memory });
+        }
         self.spool.begin_checked_pack(prepared.bytes);
         // Rot that is found before any output lets the router try another replica unnoticed.
-        let mut blocks = self.read_batch(&mut prepared.pack).await?;
-        let mut preamble = std::mem::take(&mut prepared.preamble);
-        self.progress.output.scan(&preamble);
+        let mut blocks = self.read_batch(&mut prepared.pack, meter).await?;
+        let mut start = std::mem::take(&mut prepared.preamble);
 
         let must_queue = !blocks.is_empty() && self.try_take_slot().is_none();
         if !must_queue && blocks.len() == 1 {
-            preamble.extend(blocks.drain(..).flatten());
+            start.append(&mut blocks.remove(0));
         }
-        self.send(preamble.into()).await?;
+        for piece in start.chunks(BLOCK_SIZE) {
+            self.send_output(Bytes::copy_from_slice(piece)).await?;
+        }
         if must_queue {
             self.take_slot(None).await?;
         }
-        self.progress.output.enter_side_band();
         while !blocks.is_empty() {
             for block in blocks {
-                meter.add(ResourceUsage { cpu: CPU_PER_BLOCK, memory: ByteSize::ZERO });
-                self.send(block.into()).await?;
+                self.send_output(block.into()).await?;
             }
-            self.charge(meter.total());
-            blocks = self.read_batch(&mut prepared.pack).await?;
+            blocks = self.read_batch(&mut prepared.pack, meter).await?;
         }
         Ok(())
+    }
+
+    async fn send_output(&mut self, output: Bytes) -> Result<(), GitFailure> {
+        self.progress.output.scan(&output);
+        self.send(output).await
     }
 
     /// Returns the next packets of the pack, and leaves `None` after the last.
     async fn read_batch(
         &self,
-        pack: &mut Option<Arc<Mutex<PackStream>>>,
+        pack: &mut Option<SharedStream>,
+        meter: &UsageMeter,
     ) -> Result<Vec<Vec<u8>>, GitFailure> {
-        let Some(stream) = pack.clone() else { return Ok(Vec::new()) };
-        let read = blocking::run(move || {
-            let mut stream = stream.lock();
-            Ok((assemble(&mut stream)?, stream.is_finished()))
-        });
-        let read = tokio::time::timeout(DISK_TIMEOUT, read).await.map_err(|_| hung())?;
-        let read = read.map_err(|error| interrupted(error.to_string()))?;
-        let (blocks, is_finished) =
-            read.map_err(|error| diagnose(&self.server.store, self.id, error))?;
+        let Some(stream) = pack else { return Ok(Vec::new()) };
+        let read = |stream: &mut PackStream| Ok((assemble(stream)?, stream.is_finished()));
+        let (blocks, is_finished) = self.read(stream, meter, read).await?;
         pack.take_if(|_| is_finished);
         Ok(blocks)
+    }
+
+    /// Reads and charges up to [`BATCH_BLOCKS`] blocks.
+    async fn read<T: Send + 'static>(
+        &self,
+        stream: &SharedStream,
+        meter: &UsageMeter,
+        read: impl FnOnce(&mut PackStream) -> Result<T, StreamError> + Send + 'static,
+    ) -> Result<T, GitFailure> {
+        meter.add(ResourceUsage { cpu: CPU_PER_BATCH, memory: ByteSize::ZERO });
+        self.charge(meter.total());
+        let stream = Arc::clone(stream);
+        let read = blocking::run(move || read(&mut stream.lock()));
+        let read = tokio::time::timeout(DISK_TIMEOUT, read).await.map_err(|_| hung())?;
+        let read = read.map_err(|error| interrupted(error.to_string()))?;
+        read.map_err(|error| diagnose(&self.server.store, self.id, error))
     }
 }
 
