@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
+use futures::FutureExt as _;
 use tempfile::TempDir;
 use trued_db::Database;
 
@@ -19,6 +20,8 @@ use crate::meter::ratio;
 
 /// How many more samples a kind of read gets if it takes only milliseconds.
 const SMALL_READ_FACTOR: u32 = 10;
+/// How long the CPU time of the idle fleet is measured: two heartbeats.
+const IDLE_TIME: Duration = Duration::from_secs(4);
 /// Limits the files that are edited, so that a commit is a small one.
 const MAX_FILE_SIZE: u64 = 64 << 10;
 
@@ -89,7 +92,7 @@ async fn measure_read(
     servers: &Servers,
     editor: &mut Editor,
     samples: u32,
-) -> anyhow::Result<[Figure; 3]> {
+) -> anyhow::Result<[Figure; 4]> {
     let directory = TempDir::new()?;
     let copies = ["trued", "stock"].map(|name| directory.path().join(name));
     let received = directory.path().join("received.pack");
@@ -113,6 +116,10 @@ async fn measure_read(
         clone(0).await?;
         clone(1).await?;
     }
+
+    // Heartbeats and evaluations go on while a client indexes its pack.
+    let mut idle = [Duration::ZERO; 2];
+    servers.metered(0, &mut idle, tokio::time::sleep(IDLE_TIME).map(Ok)).await?;
 
     let mut latencies = [Vec::new(), Vec::new()];
     let mut cpu = [Duration::ZERO; 2];
@@ -142,10 +149,16 @@ async fn measure_read(
     }
     ensure!(bytes[0] > 0, "{} received nothing", read.name());
 
+    let metered_time = latencies[0].iter().sum::<Duration>() + SETTLE_TIME * samples;
+    let idle = idle[0].mul_f64(metered_time.div_duration_f64(IDLE_TIME + SETTLE_TIME));
     let figure = |what: &str, values| Figure::new(&format!("{}: {what}", read.name()), values);
     Ok([
         figure("median ms", latencies.map(|times| percentile(&times, 50))),
         figure("server CPU, ms", per_request(cpu, samples)),
+        figure(
+            "the same above idle, ms",
+            per_request([cpu[0].saturating_sub(idle), cpu[1]], samples),
+        ),
         figure("pack, KiB", bytes.map(|bytes| ratio(bytes, i64::from(samples) << 10))),
     ])
 }

@@ -19,7 +19,7 @@ const FULL_DAG: usize = 1;
 const DAMAGED: &str = "a damaged bitmap";
 
 /// A set of the entries of one pack.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(crate) struct Bits(Vec<u64>);
 
 impl Bits {
@@ -43,6 +43,11 @@ impl Bits {
 
     pub(crate) fn subtract(&mut self, other: &Self) {
         self.0.iter_mut().zip(&other.0).for_each(|(word, other)| *word &= !other);
+    }
+
+    /// Returns the first rank that both sets have, or both lack.
+    pub(crate) fn first_agreement(&self, other: &Self) -> usize {
+        (0..=usize::MAX).take_while(|rank| self.contains(*rank) != other.contains(*rank)).count()
     }
 
     /// Returns the ranks in ascending order.
@@ -115,6 +120,15 @@ impl Bitmaps {
             entries.push(Entry { compressed: take_bitmap(&mut rest)?, base });
         }
         Some(Self { file, words, blobs: blobs?, entries, commits })
+    }
+
+    /// Identifies the file, and with it the pack.
+    pub(crate) fn checksum(&self, hash: HashKind) -> &[u8] {
+        &self.file[self.file.len() - hash.id_len()..]
+    }
+
+    pub(crate) fn nothing(&self) -> Bits {
+        Bits(vec![0; self.words])
     }
 
     pub(crate) fn has_commit(&self, position: usize) -> bool {

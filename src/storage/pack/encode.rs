@@ -1,6 +1,6 @@
 //! Writes a pack and its index.
 
-use flate2::{Compress, Compression, Crc, FlushCompress, Status};
+use flate2::{Compress, Compression, FlushCompress, Status};
 use gix_hash::ObjectId;
 use gix_object::Kind;
 use gix_pack::data::entry::Header;
@@ -60,9 +60,7 @@ impl PackWriter {
         }
         header.write_to(size, &mut self.pack)?;
         self.pack.extend_from_slice(compressed);
-        let mut crc = Crc::new();
-        crc.update(&self.pack[offset..]);
-        self.entries.push(IndexEntry { id, offset, crc: crc.sum() });
+        self.entries.push(IndexEntry { id, offset, crc: crc32fast::hash(&self.pack[offset..]) });
         Ok(())
     }
 

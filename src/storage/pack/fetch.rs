@@ -19,6 +19,7 @@ use gix_hash::ObjectId;
 use gix_object::Kind;
 use serde::{Deserialize, Serialize};
 
+pub use reach::ReachCache;
 pub use recode::{Recipe, recode};
 pub use stream::{PackStream, StreamError};
 
@@ -79,7 +80,11 @@ pub struct PackPlan {
     /// The file names of the repository's packs, or `None` for one that is not read.
     packs: Vec<Option<String>>,
     objects: u32,
-    /// The encoded [`Step`]s, which take a quarter of the memory of decoded ones.
+    /// The entries of the main pack that are sent first. Their bases are among them.
+    runs: Vec<Run>,
+    /// The length and the CRC of each of those, in four big-endian bytes each.
+    run_entries: bytes::Bytes,
+    /// The other entries as encoded [`Step`]s, which take a quarter of the memory of decoded ones.
     steps: bytes::Bytes,
     /// What the steps without a stored entry need, in their order.
     pub recipes: Vec<Recipe>,
@@ -95,8 +100,18 @@ impl PackPlan {
 
     /// Returns the memory that its stream needs, besides the results of the recipes.
     pub fn memory(&self) -> usize {
-        self.steps.len() + self.objects as usize * size_of::<u64>() + stream::MAX_READ_LEN
+        let encoded = self.run_entries.len() + self.steps.len();
+        let offsets =
+            2 * self.runs.len() * size_of::<Run>() + self.objects as usize * size_of::<u64>();
+        encoded + offsets + stream::MAX_READ_LEN
     }
+}
+
+/// Entries that follow each other in the main pack.
+#[derive(Debug, Serialize, Deserialize)]
+struct Run {
+    start: usize,
+    end: usize,
 }
 
 /// One entry of a response.
@@ -117,9 +132,13 @@ enum Base {
 }
 
 /// Answers one round of a fetch.
-pub fn plan(store: &mut ObjectStore, request: &FetchRequest) -> Result<FetchAnswer, Declined> {
+pub fn plan(
+    store: &mut ObjectStore,
+    request: &FetchRequest,
+    cache: &mut ReachCache,
+) -> Result<FetchAnswer, Declined> {
     store.put_main_pack_first();
-    let mut history = History::new(StoreReader::with_budget(store, BUDGET_BYTES));
+    let mut history = History::new(StoreReader::with_budget(store, BUDGET_BYTES), cache);
     let wants = Wants::peel(&mut history.reader, &request.wants)?;
     let common = history.existing(&request.haves)?;
     // Whether the client has such an object takes a walk of all that it has.
@@ -207,7 +226,8 @@ fn plan_pack(
         sent.add_content(history, *id, *kind)?;
     }
     let mut tags = wants.tags.clone();
-    for (tag, target) in &request.tags {
+    let wanted: foldhash::HashSet<_> = wants.tags.iter().collect();
+    for (tag, target) in request.tags.iter().filter(|(tag, _)| !wanted.contains(tag)) {
         if let Some(target) = target
             && !sent.contains(history, *target)?
         {

@@ -80,7 +80,8 @@ impl Table<'_> {
     /// Reads a big-endian number of four bytes.
     #[inline]
     pub(crate) fn number(&self, at: usize, budget: &mut Budget) -> Result<usize, Declined> {
-        Ok(big_endian(&self.read(at, 4, budget)?))
+        let bytes = (*self.read(at, 4, budget)?).try_into().map_err(Declined::unreadable)?;
+        Ok(u32::from_be_bytes(bytes) as usize)
     }
 }
 

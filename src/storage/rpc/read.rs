@@ -200,8 +200,13 @@ async fn read_frame(
     let tag = body.read_u8().await.map_err(broken)?;
     let length = usize::try_from(body.read_u64().await.map_err(broken)?).ok();
     let length = length.filter(|length| *length <= Frame::MAX_PAYLOAD).ok_or_else(invalid)?;
-    let mut payload = vec![0; length];
-    body.read_exact(&mut payload).await.map_err(broken)?;
+    let mut payload = Vec::with_capacity(length);
+    let mut rest = body.take(length as u64);
+    while payload.len() < length {
+        if rest.read_buf(&mut payload).await.map_err(broken)? == 0 {
+            return Err(broken(std::io::ErrorKind::UnexpectedEof.into()));
+        }
+    }
     Frame::decode(tag, payload.into()).ok_or_else(invalid)
 }
 

@@ -8,18 +8,18 @@ use gix_hash::ObjectId;
 
 use super::history::History;
 use super::reach::Reach;
-use super::{Base, PackPlan, Recipe, Step};
+use super::{Base, PackPlan, Recipe, Run, Step};
 use crate::Declined;
 use crate::decode::{Entry, MAX_DELTA_DEPTH};
-use crate::store::{MAIN_PACK, Place};
+use crate::store::{MAIN_PACK, Place, StoredEntry};
 
 /// Limits of what is recoded for one response. Git's search for deltas does more for the effort.
 const MAX_RECIPES: usize = 20_000;
 const MAX_INFLATED_BYTES: u64 = 128 << 20;
 /// Bounds the search for an earlier version of a path.
 const MAX_SKIPPED_VERSIONS: usize = 16;
-/// About two million entries.
-const MAX_STEP_BYTES: usize = 28 << 20;
+/// The plan of so many fits in one message.
+const MAX_OBJECTS: usize = 2_000_000;
 /// The sizes of whole objects for which a delta is tried.
 const DELTA_SIZES: std::ops::Range<u64> = 50..16 << 20;
 
@@ -54,8 +54,10 @@ struct Planner<'a, 'b> {
     /// `None` while an entry waits for its base, which may in turn be a delta of that entry.
     written: HashMap<Source, Option<Written>>,
     waiting: usize,
-    /// The main pack is sent unchanged up to this offset.
-    prefix_end: usize,
+    runs: Vec<Run>,
+    run_entries: Vec<u8>,
+    /// The offsets of those entries.
+    run_offsets: Vec<usize>,
     /// The last object that was recoded, by the start of its stored chain of deltas.
     siblings: HashMap<Place, ObjectId>,
     is_read: Vec<bool>,
@@ -79,7 +81,9 @@ pub(super) fn plan(
         listed: HashMap::default(),
         written: HashMap::default(),
         waiting: 0,
-        prefix_end: 0,
+        runs: Vec::new(),
+        run_entries: Vec::new(),
+        run_offsets: Vec::new(),
         siblings: HashMap::default(),
         is_read: vec![false; store.pack_names().count()],
         steps: Vec::new(),
@@ -99,6 +103,8 @@ pub(super) fn plan(
     Ok(PackPlan {
         packs: names.map(|(name, is_read)| name.filter(|_| is_read).map(str::to_owned)).collect(),
         objects: u32::try_from(planner.step_count).map_err(Declined::unreadable)?,
+        runs: planner.runs,
+        run_entries: planner.run_entries.into(),
         steps: planner.steps.into(),
         recipes: planner.recipes,
         stored_bytes: planner.stored_bytes,
@@ -112,13 +118,11 @@ impl Planner<'_, '_> {
 
     fn write_bits(&mut self) -> Result<(), Declined> {
         let sent = self.sent;
-        for (number, rank) in sent.bits.iter().enumerate() {
+        let closed_ranks = sent.closed_ranks(self.history)?;
+        for rank in sent.bits.iter() {
             let stored = self.history.reader.stored_entry(MAIN_PACK, rank)?;
-            // Git has put each base before its deltas, so up to the first gap no header changes.
-            // The pack is not even touched, which matters if it is large and not in memory.
-            if number == rank {
-                self.prefix_end = stored.offset + stored.len;
-                self.push(&Step { stored: Some(stored), base: None })?;
+            if rank < closed_ranks {
+                self.extend_runs(stored)?;
             } else {
                 let place = Place { pack: MAIN_PACK, offset: stored.offset };
                 self.write(Source::Packed(place), Some(rank))?;
@@ -127,15 +131,29 @@ impl Planner<'_, '_> {
         Ok(())
     }
 
+    /// Adds an entry without touching the pack, which may be large and not in memory.
+    fn extend_runs(&mut self, stored: StoredEntry) -> Result<(), Declined> {
+        let StoredEntry { offset, len, crc, .. } = stored;
+        match self.runs.last_mut() {
+            Some(run) if run.end == offset => run.end += len,
+            Some(run) if run.end > offset => return Err(Declined::Unusual("entries out of order")),
+            _ => self.runs.push(Run { start: offset, end: offset + len }),
+        }
+        let len = u32::try_from(len).map_err(|_| Declined::Limit("the size of an entry"))?;
+        self.run_entries.extend([len.to_be_bytes(), crc].as_flattened());
+        self.run_offsets.push(offset);
+        self.count(Some(stored))
+    }
+
     /// Adds an object unless it is already there. Returns `None` if it is waiting for its base.
     fn write(&mut self, source: Source, rank: Option<usize>) -> Result<Option<Written>, Declined> {
         if let Some(written) = self.written.get(&source) {
             return Ok(*written);
         }
-        if let Source::Packed(place @ Place { pack: MAIN_PACK, offset }) = source
-            && offset < self.prefix_end
+        if let Source::Packed(Place { pack: MAIN_PACK, offset }) = source
+            && let Ok(step) = self.run_offsets.binary_search(&offset)
         {
-            return Ok(Some(Written { step: self.history.reader.rank(place)?, depth: 0 }));
+            return Ok(Some(Written { step, depth: 0 }));
         }
         if self.waiting > MAX_DELTA_DEPTH {
             return Err(Declined::Limit("delta depth"));
@@ -162,17 +180,18 @@ impl Planner<'_, '_> {
     }
 
     fn push(&mut self, step: &Step) -> Result<(), Declined> {
-        if let Some(stored) = step.stored {
+        let steps = std::mem::take(&mut self.steps);
+        self.steps = postcard::to_extend(step, steps).map_err(Declined::unreadable)?;
+        self.count(step.stored)
+    }
+
+    fn count(&mut self, stored: Option<StoredEntry>) -> Result<(), Declined> {
+        if let Some(stored) = stored {
             self.is_read[stored.pack] = true;
             self.stored_bytes += stored.len as u64;
         }
-        if self.steps.len() > MAX_STEP_BYTES {
-            return Err(Declined::Limit("objects"));
-        }
         self.step_count += 1;
-        let steps = std::mem::take(&mut self.steps);
-        self.steps = postcard::to_extend(step, steps).map_err(Declined::unreadable)?;
-        Ok(())
+        if self.step_count > MAX_OBJECTS { Err(Declined::Limit("objects")) } else { Ok(()) }
     }
 
     /// Returns the entry to copy, if any, and the object's base.

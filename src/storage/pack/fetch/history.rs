@@ -9,6 +9,7 @@ use foldhash::{HashMap, HashSet};
 use gix_hash::ObjectId;
 use gix_object::Kind;
 
+use super::ReachCache;
 use crate::bitmap::Bitmaps;
 use crate::object::Commit;
 use crate::store::StoreReader;
@@ -16,6 +17,7 @@ use crate::{Declined, require};
 
 pub(super) struct History<'a> {
     pub(super) reader: StoreReader<'a>,
+    pub(super) cache: &'a mut ReachCache,
     commits: HashMap<ObjectId, Rc<Links>>,
     shallows: HashSet<ObjectId>,
     bitmaps: Option<Rc<Bitmaps>>,
@@ -35,8 +37,14 @@ struct Paint {
 }
 
 impl<'a> History<'a> {
-    pub(super) fn new(reader: StoreReader<'a>) -> Self {
-        Self { reader, commits: HashMap::default(), shallows: HashSet::default(), bitmaps: None }
+    pub(super) fn new(reader: StoreReader<'a>, cache: &'a mut ReachCache) -> Self {
+        Self {
+            reader,
+            cache,
+            commits: HashMap::default(),
+            shallows: HashSet::default(),
+            bitmaps: None,
+        }
     }
 
     pub(super) fn links(&mut self, id: ObjectId) -> Result<Rc<Links>, Declined> {

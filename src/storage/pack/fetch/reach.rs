@@ -3,20 +3,39 @@
 //! A commit adds only what differs from its parents, so the cost follows the size of its change.
 //! That is complete because each parent was added before, or belongs to the client.
 
+use std::collections::BTreeSet;
+
 use foldhash::{HashMap, HashSet};
 use gix_hash::ObjectId;
 use gix_object::Kind;
+use hashlink::LruCache;
 
 use super::history::History;
 use crate::bitmap::Bits;
+use crate::checksum::Checksum;
 use crate::object::{Mode, TreeEntry, parse_tree};
 use crate::store::MAIN_PACK;
-use crate::{Declined, require};
+use crate::{Declined, HashKind, require};
 
 /// Bounds the stack.
 const MAX_TREE_DEPTH: usize = 256;
 /// Each parent multiplies the work, and only saves bytes.
 const MAX_COMPARED_PARENTS: usize = 16;
+
+/// A walk of up to so many commits is not worth remembering.
+const CHEAP_WALK: usize = 8;
+/// Each has one bit for each object of its pack.
+const CACHED_WALKS: usize = 32;
+
+/// Remembers what sets of commits reach in a main pack. Git gives few branches a bitmap, so every
+/// clone would walk the others again, although pushes only add commits outside that pack.
+pub struct ReachCache(LruCache<Vec<u8>, Bits>);
+
+impl Default for ReachCache {
+    fn default() -> Self {
+        Self(LruCache::new(CACHED_WALKS))
+    }
+}
 
 #[derive(Default)]
 pub(super) struct Reach {
@@ -84,7 +103,40 @@ impl Reach {
             let commits = history.parents_first(tips, |_, _| Ok(true))?;
             return self.add_commits(history, &commits, None);
         }
+        // The main pack has everything that its commits reach.
+        let mut packed = Vec::new();
+        let newer = history.parents_first(tips, |history, id| {
+            let is_packed = history.reader.main_position(id)?.is_some();
+            packed.extend(is_packed.then_some(id));
+            Ok(!is_packed)
+        })?;
+        let key = self.cache_key(history, &packed)?;
+        if let Some(bits) = history.cache.0.get(&key) {
+            self.bits = bits.clone();
+        } else if self.add_packed_history(history, &packed)? > CHEAP_WALK && self.order.is_empty() {
+            history.cache.0.insert(key, self.bits.clone());
+        }
+        self.add_commits(history, &newer, None)
+    }
+
+    fn cache_key(&self, history: &mut History<'_>, tips: &[ObjectId]) -> Result<Vec<u8>, Declined> {
+        let mut key = Checksum::new(HashKind::Sha256);
+        key.update(history.bitmaps()?.checksum(history.reader.hash));
+        key.update(&[u8::from(self.omits_blobs)]);
+        for tip in tips.iter().collect::<BTreeSet<_>>() {
+            key.update(tip.as_slice());
+        }
+        Ok(key.finish())
+    }
+
+    /// Sets the bits of what commits of the main pack reach. Returns how many had to be walked.
+    fn add_packed_history(
+        &mut self,
+        history: &mut History<'_>,
+        tips: &[ObjectId],
+    ) -> Result<usize, Declined> {
         let bitmaps = history.bitmaps()?;
+        self.bits = bitmaps.nothing();
         let mut needs_walk = |history: &mut History<'_>, id| {
             if self.contains(history, id)? {
                 return Ok(false);
@@ -105,7 +157,15 @@ impl Reach {
         if self.omits_blobs {
             self.bits.subtract(&bitmaps.blobs()?);
         }
-        Ok(())
+        Ok(commits.len())
+    }
+
+    /// Returns the rank below which every delta that is sent has its base sent too. Git writes a
+    /// base before its deltas, and both have the same type.
+    pub(super) fn closed_ranks(&self, history: &mut History<'_>) -> Result<usize, Declined> {
+        let is_filtered = self.omits_blobs && !self.bits.is_empty();
+        let omitted = if is_filtered { history.bitmaps()?.blobs()? } else { Bits::default() };
+        Ok(self.bits.first_agreement(&omitted))
     }
 
     /// Adds commits, of which each follows its parents unless the client has those. One without

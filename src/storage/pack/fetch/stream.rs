@@ -6,14 +6,13 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
 use bytes::{Buf as _, Bytes};
-use flate2::Crc;
 use gix_pack::data::entry::Header;
 
-use super::{Base, PackPlan, Step};
+use super::{Base, PackPlan, Run, Step};
 use crate::HashKind;
 use crate::checksum::Checksum;
 use crate::decode::PACK_SIGNATURE;
-use crate::store::StoredEntry;
+use crate::store::{MAIN_PACK, StoredEntry};
 
 /// The bytes of one read, which grow while the entries follow each other.
 const MIN_READ_LEN: usize = 4 << 10;
@@ -36,6 +35,11 @@ pub enum StreamError {
 pub struct PackStream {
     hash: HashKind,
     window: Window,
+    /// The last one is the current one, and starts at the next entry.
+    runs: Vec<Run>,
+    run_entries: Bytes,
+    /// Offsets in the main pack and in the response, from which on the two advance together.
+    shifts: Vec<(usize, u64)>,
     steps: Bytes,
     recoded: std::vec::IntoIter<Bytes>,
     /// The offset of each entry that has been started.
@@ -47,7 +51,7 @@ pub struct PackStream {
     body: Bytes,
     /// What remains to be read of the current entry.
     rest: Option<StoredEntry>,
-    crc: Crc,
+    crc: crc32fast::Hasher,
     /// `None` once the trailer has been started.
     checksum: Option<Checksum>,
 }
@@ -79,6 +83,9 @@ impl PackStream {
         Ok(Self {
             hash,
             window: Window { files, pack: 0, start: 0, len: 0, buffer: Vec::new() },
+            runs: plan.runs.into_iter().rev().collect(),
+            run_entries: plan.run_entries,
+            shifts: vec![(0, 0)],
             steps: plan.steps,
             recoded: recoded.into_iter(),
             offsets: Vec::with_capacity(plan.objects as usize),
@@ -86,7 +93,7 @@ impl PackStream {
             head,
             body: Bytes::new(),
             rest: None,
-            crc: Crc::new(),
+            crc: crc32fast::Hasher::new(),
             checksum: Some(Checksum::new(hash)),
         })
     }
@@ -103,8 +110,10 @@ impl PackStream {
                 out.extend_from_slice(&self.body.split_to(room.min(self.body.len())));
             } else if let Some(rest) = self.rest {
                 out.extend_from_slice(self.consume(rest, room)?);
+            } else if !self.runs.is_empty() {
+                self.begin_run_entry()?;
             } else if !self.steps.is_empty() {
-                self.begin_entry()?;
+                self.begin_step()?;
             } else if let Some(mut checksum) = self.checksum.take() {
                 checksum.update(&out[hashed..]);
                 hashed = out.len();
@@ -131,52 +140,104 @@ impl PackStream {
         Ok(self.rest.is_some())
     }
 
-    fn begin_entry(&mut self) -> Result<(), StreamError> {
+    fn begin_run_entry(&mut self) -> Result<(), StreamError> {
+        let run = self.runs.last_mut().ok_or(StreamError::Malformed)?;
+        let mut next = || self.run_entries.try_get_u32().map_err(|_| StreamError::Malformed);
+        let len = next()? as usize;
+        let offset = run.start;
+        self.rest = Some(StoredEntry { pack: MAIN_PACK, offset, len, crc: next()?.to_be_bytes() });
+        run.start += len;
+        self.runs.pop_if(|run| run.start >= run.end);
+        self.crc.reset();
+
+        if self.moved(offset) != self.len {
+            self.shifts.push((offset, self.len));
+        }
+        // Up to the first gap, nothing has moved.
+        if let [_, .., (unbroken_from, _)] = self.shifts[..]
+            && let Some((Header::OfsDelta { base_distance }, size, old_len)) =
+                self.delta_header()?
+        {
+            let distance = usize::try_from(base_distance).map_err(|_| StreamError::Corrupt)?;
+            let base = offset.checked_sub(distance).ok_or(StreamError::Corrupt)?;
+            if base < unbroken_from {
+                let base_distance =
+                    self.len.checked_sub(self.moved(base)).ok_or(StreamError::Corrupt)?;
+                self.replace_header(Header::OfsDelta { base_distance }, size, old_len)?;
+            }
+        }
+        self.end_header();
+        Ok(())
+    }
+
+    /// Returns the offset in the response of an entry of a run.
+    fn moved(&self, offset: usize) -> u64 {
+        let (from, to) = match self.shifts.last() {
+            Some(last) if last.0 <= offset => *last,
+            _ => self.shifts[self.shifts.partition_point(|(from, _)| *from <= offset) - 1],
+        };
+        to + (offset - from) as u64
+    }
+
+    fn begin_step(&mut self) -> Result<(), StreamError> {
         let (step, rest) =
             postcard::take_from_bytes::<Step>(&self.steps).map_err(|_| StreamError::Malformed)?;
         self.steps.advance(self.steps.len() - rest.len());
-        let offset = self.len;
         self.crc.reset();
         self.rest = step.stored;
         if step.stored.is_none() {
             self.body = self.recoded.next().ok_or(StreamError::Malformed)?;
         }
-        if let Some(base) = step.base {
-            self.replace_header(base, offset)?;
+        // A recipe may have found its base of no use.
+        if let Some(base) = step.base
+            && let Some((_, size, old_len)) = self.delta_header()?
+        {
+            let new = match base {
+                Base::Client(base_id) => Header::RefDelta { base_id },
+                Base::Earlier(steps) => {
+                    let base = self.offsets.iter().rev().nth(steps.wrapping_sub(1));
+                    Header::OfsDelta {
+                        base_distance: self.len - base.ok_or(StreamError::Malformed)?,
+                    }
+                }
+            };
+            self.replace_header(new, size, old_len)?;
         }
-        self.offsets.push(offset);
-        let stored_len = self.rest.map_or(0, |rest| rest.len);
-        self.len += (self.head.len() + self.body.len() + stored_len) as u64;
+        self.end_header();
         Ok(())
     }
 
-    /// Makes the delta that starts at `offset` of the response refer to `base`.
-    fn replace_header(&mut self, base: Base, offset: u64) -> Result<(), StreamError> {
+    /// Returns the header of the current entry with its size and length, if it is a delta.
+    fn delta_header(&mut self) -> Result<Option<(Header, u64, usize)>, StreamError> {
         let start = match self.rest {
             Some(rest) => self.window.read(rest, rest.len.min(MAX_HEADER_LEN))?,
             None => &self.body,
         };
-        let old = gix_pack::data::Entry::from_bytes(start, 0, self.hash.gix());
-        let old = old.map_err(|_| StreamError::Corrupt)?;
-        // A recipe has found its base of no use.
-        if !old.header.is_delta() {
-            return Ok(());
-        }
-        let new = match base {
-            Base::Client(base_id) => Header::RefDelta { base_id },
-            Base::Earlier(steps) => {
-                let base =
-                    self.offsets.len().checked_sub(steps).and_then(|at| self.offsets.get(at));
-                Header::OfsDelta { base_distance: offset - base.ok_or(StreamError::Malformed)? }
-            }
-        };
-        new.write_to(old.decompressed_size, &mut self.head)?;
-        let old_len = usize::try_from(old.data_offset).map_err(|_| StreamError::Corrupt)?;
+        let entry = gix_pack::data::Entry::from_bytes(start, 0, self.hash.gix());
+        let entry = entry.map_err(|_| StreamError::Corrupt)?;
+        let len = usize::try_from(entry.data_offset).map_err(|_| StreamError::Corrupt)?;
+        Ok(entry.header.is_delta().then_some((entry.header, entry.decompressed_size, len)))
+    }
+
+    fn replace_header(
+        &mut self,
+        new: Header,
+        size: u64,
+        old_len: usize,
+    ) -> Result<(), StreamError> {
+        new.write_to(size, &mut self.head)?;
         match self.rest {
             Some(rest) => drop(self.consume(rest, old_len)?),
             None => self.body.advance(old_len),
         }
         Ok(())
+    }
+
+    /// Records the current entry, whose length is now known.
+    fn end_header(&mut self) {
+        self.offsets.push(self.len);
+        let stored_len = self.rest.map_or(0, |rest| rest.len);
+        self.len += (self.head.len() + self.body.len() + stored_len) as u64;
     }
 
     /// Returns up to `max_len` further bytes of the current entry. Its last ones come only if the
@@ -186,7 +247,7 @@ impl PackStream {
         let bytes = &bytes[..bytes.len().min(max_len)];
         self.crc.update(bytes);
         let len = rest.len - bytes.len();
-        if len == 0 && self.crc.sum().to_be_bytes() != rest.crc {
+        if len == 0 && self.crc.clone().finalize().to_be_bytes() != rest.crc {
             return Err(StreamError::Corrupt);
         }
         self.rest =

@@ -17,6 +17,7 @@ use trued_git::lfs::{MAX_POINTER_SIZE, Pointer, parse_pointer};
 use trued_model::ByteSize;
 use trued_model::humanize::truncate;
 use trued_model::wire::push::LfsPointer;
+use trued_pack::fetch::ReachCache;
 use trued_pack::{Declined, FileFilter, IndexCache, NewPack, ObjectStore, TipChanges, fetch};
 
 use super::message::{self, Answer, PackSummary, Request, Response, Task};
@@ -67,14 +68,16 @@ pub(super) fn serve(mut socket: &UnixStream) -> io::Result<()> {
     let statm = File::open("/proc/self/statm").ok();
     let mut reported_nanos = 0;
     let mut indexes = IndexCache::default();
+    let mut walks = ReachCache::default();
     loop {
         let (request, body) = match message::read::<Request>(&mut requests) {
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(()),
             result => result?,
         };
-        let (answer, parts) = perform(&request, &body, &mut indexes).unwrap_or_else(|reason| {
-            (Answer::Declined((&reason).into(), reason.to_string()), Vec::new())
-        });
+        let (answer, parts) =
+            perform(&request, &body, &mut indexes, &mut walks).unwrap_or_else(|reason| {
+                (Answer::Declined((&reason).into(), reason.to_string()), Vec::new())
+            });
 
         let [nanos, ..] = read_numbers(schedstat.as_ref());
         let cpu = Duration::from_nanos(nanos.saturating_sub(reported_nanos));
@@ -93,6 +96,7 @@ fn perform(
     request: &Request,
     body: &[u8],
     indexes: &mut IndexCache,
+    walks: &mut ReachCache,
 ) -> Result<(Answer, Vec<Vec<u8>>), Declined> {
     let Request { objects, hash, task } = request;
     match task {
@@ -138,7 +142,7 @@ fn perform(
         }
         Task::PlanFetch => {
             let mut store = ObjectStore::open(objects, *hash, indexes)?;
-            answer_encoded(body, |request| fetch::plan(&mut store, &request))
+            answer_encoded(body, |request| fetch::plan(&mut store, &request, walks))
         }
         Task::Recode => {
             let mut store = ObjectStore::open(objects, *hash, indexes)?;

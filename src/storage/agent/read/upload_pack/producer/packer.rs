@@ -34,8 +34,11 @@ use crate::replica::ref_cache::RefSource;
 use crate::replica::ref_check;
 use crate::replica::store::ReplicaStore;
 
-/// Blocks that one blocking call assembles.
-const BATCH_BLOCKS: usize = 4;
+/// Bytes that one blocking call assembles.
+const BATCH_SIZE: usize = 4 * BLOCK_SIZE;
+/// With up to so many responses in progress, a batch is relayed as one block. That is cheaper, but
+/// each slow client keeps a block in a router's memory.
+const FEW_RESPONSES: usize = 4;
 /// How long the disk may take for them.
 const DISK_TIMEOUT: Duration = Duration::from_secs(30);
 /// Estimated CPU time to assemble and send them.
@@ -112,7 +115,7 @@ impl Producer {
     /// Checks the rest of the current entry, at the client's expense. A client leaves at the first
     /// bad byte, which in a large entry is long before its CRC is known.
     async fn check_abandoned(&self, pack: SharedStream, meter: &UsageMeter) {
-        let skip = |pack: &mut PackStream| pack.skip_in_entry(BATCH_BLOCKS * BLOCK_SIZE);
+        let skip = |pack: &mut PackStream| pack.skip_in_entry(BATCH_SIZE);
         while let Ok(true) = self.read(&pack, meter, skip).await {}
     }
 
@@ -146,7 +149,7 @@ impl Producer {
         };
         let Some(plan) = answer.plan else { return Ok(prepared) };
         let buffered = usize::try_from(plan.stored_bytes).unwrap_or(usize::MAX);
-        let buffered = buffered.min(2 * BATCH_BLOCKS * BLOCK_SIZE);
+        let buffered = buffered.min(2 * BATCH_SIZE);
         prepared.reservation.grow(plan.memory() + buffered).map_err(|_| DeclineReason::Busy)?;
         let recoded = self.recode(&plan, &mut prepared.reservation, meter).await?;
         let recoded_bytes: usize = recoded.iter().map(Bytes::len).sum();
@@ -227,7 +230,7 @@ impl Producer {
         meter.add(ResourceUsage { cpu: Duration::ZERO, memory: prepared.memory });
         self.charge(meter.total());
         if let Some(ticket) = &self.ticket {
-            let batches = prepared.bytes / (BATCH_BLOCKS * BLOCK_SIZE) as u64;
+            let batches = prepared.bytes / BATCH_SIZE as u64;
             let cpu = meter.total().cpu + CPU_PER_BATCH * batches.try_into().unwrap_or(u32::MAX);
             ticket.set_estimate(ResourceUsage { cpu, memory: prepared.memory });
         }
@@ -237,7 +240,7 @@ impl Producer {
         let mut start = std::mem::take(&mut prepared.preamble);
 
         let must_queue = !blocks.is_empty() && self.try_take_slot().is_none();
-        if !must_queue && blocks.len() == 1 {
+        if !must_queue && blocks.first().is_some_and(|block| block.len() < BLOCK_SIZE) {
             start.append(&mut blocks.remove(0));
         }
         for piece in start.chunks(BLOCK_SIZE) {
@@ -267,13 +270,17 @@ impl Producer {
         meter: &UsageMeter,
     ) -> Result<Vec<Vec<u8>>, GitFailure> {
         let Some(stream) = pack else { return Ok(Vec::new()) };
-        let read = |stream: &mut PackStream| Ok((assemble(stream)?, stream.is_finished()));
+        let are_few = self.server.started.lock().len() <= FEW_RESPONSES;
+        let block_size = if are_few { BATCH_SIZE } else { BLOCK_SIZE };
+        let read = move |stream: &mut PackStream| {
+            Ok((assemble(stream, block_size)?, stream.is_finished()))
+        };
         let (blocks, is_finished) = self.read(stream, meter, read).await?;
         pack.take_if(|_| is_finished);
         Ok(blocks)
     }
 
-    /// Reads and charges up to [`BATCH_BLOCKS`] blocks.
+    /// Reads and charges up to [`BATCH_SIZE`].
     async fn read<T: Send + 'static>(
         &self,
         stream: &SharedStream,
@@ -290,15 +297,19 @@ impl Producer {
     }
 }
 
-/// Reads up to [`BATCH_BLOCKS`] packets. The last one is followed by the end of the response.
-fn assemble(pack: &mut PackStream) -> Result<Vec<Vec<u8>>, StreamError> {
+/// Reads up to [`BATCH_SIZE`] of packets, into blocks of `block_size`. The last packet is followed
+/// by the end of the response.
+fn assemble(pack: &mut PackStream, block_size: usize) -> Result<Vec<Vec<u8>>, StreamError> {
     let mut blocks = Vec::new();
-    while blocks.len() < BATCH_BLOCKS && !pack.is_finished() {
-        let mut block = Vec::with_capacity(BLOCK_SIZE);
-        block.extend_from_slice(pktline::KEEPALIVE);
-        pack.fill(&mut block, BLOCK_SIZE)?;
-        let length = format!("{:04x}", block.len());
-        block[..LENGTH_PREFIX_LEN].copy_from_slice(length.as_bytes());
+    while blocks.len() * block_size < BATCH_SIZE && !pack.is_finished() {
+        let mut block = Vec::with_capacity(block_size);
+        while block.len() < block_size && !pack.is_finished() {
+            let start = block.len();
+            block.extend_from_slice(pktline::KEEPALIVE);
+            pack.fill(&mut block, start + BLOCK_SIZE)?;
+            let length = format!("{:04x}", block.len() - start);
+            block[start..][..LENGTH_PREFIX_LEN].copy_from_slice(length.as_bytes());
+        }
         if pack.is_finished() {
             block.extend_from_slice(pktline::FLUSH);
             // A cached block must not keep the unused capacity.
