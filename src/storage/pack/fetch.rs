@@ -2,7 +2,7 @@
 //!
 //! [`plan`] decides which objects are sent, and in what form. [`recode`] builds the few entries
 //! that cannot be copied. Both parse objects and map packs. A [`PackStream`] then follows the plan
-//! at the client's pace; it only reads files, so a bad disk cannot kill its process.
+//! at the client's pace; it maps no file, so a bad disk cannot kill its process.
 //!
 //! An object is sent only because a walk from the wants has reached it, or because the bitmap of a
 //! commit that the walk has reached lists it. A delta never causes its base to be sent.
@@ -12,6 +12,7 @@ mod history;
 mod reach;
 mod recode;
 mod stream;
+mod window;
 
 use std::num::NonZero;
 
@@ -22,6 +23,7 @@ use serde::{Deserialize, Serialize};
 pub use reach::ReachCache;
 pub use recode::{Recipe, recode};
 pub use stream::{PackStream, StreamError};
+pub use window::Medium;
 
 use crate::Declined;
 use crate::object::Tag;
@@ -103,7 +105,7 @@ impl PackPlan {
         let encoded = self.run_entries.len() + self.steps.len();
         let offsets =
             2 * self.runs.len() * size_of::<Run>() + self.objects as usize * size_of::<u64>();
-        encoded + offsets + stream::MAX_READ_LEN
+        encoded + offsets + window::MAX_READ_LEN
     }
 }
 

@@ -5,6 +5,8 @@
 //! the buffer passes between two tasks, so a small one costs CPU time. A few responses at a time
 //! therefore get a large buffer, and the others a small one.
 
+mod buffered_socket;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,16 +19,16 @@ use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use parking_lot::Mutex;
-use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
-use tower::BoxError;
 use tower::timeout::Timeout;
 use tower::util::BoxCloneSyncService;
+use tower::{BoxError, ServiceExt};
 use trued_model::key::PublicKey;
 use trued_runtime::USER_AGENT;
 use trued_runtime::mtls::Identity;
 
 use crate::connection::{CONNECT_TIMEOUT, POOL_IDLE_TIMEOUT, TCP_KEEPALIVE};
+use buffered_socket::BufferedSocket;
 
 /// Maximum number of idle connections to one agent. Each keeps its buffer.
 const MAX_IDLE_CONNECTIONS: usize = 32;
@@ -42,7 +44,7 @@ const TCP_USER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Limit on cached clients, larger than any fleet.
 const MAX_CLIENTS: usize = 4_096;
 
-type Connector = BoxCloneSyncService<Uri, MaybeHttpsStream<TokioIo<TcpStream>>, BoxError>;
+type Connector = BoxCloneSyncService<Uri, MaybeHttpsStream<TokioIo<BufferedSocket>>, BoxError>;
 type ReadClient = Client<Connector, reqwest::Body>;
 
 /// One connection pool for each set of agent keys, so that a connection that was verified for one
@@ -105,6 +107,9 @@ impl ReadPool {
         tcp.set_keepalive(Some(TCP_KEEPALIVE));
         tcp.set_keepalive_interval(Some(TCP_KEEPALIVE));
         tcp.set_tcp_user_timeout(Some(TCP_USER_TIMEOUT));
+        let tcp = ServiceExt::<Uri>::map_response(tcp, move |socket: TokioIo<_>| {
+            TokioIo::new(BufferedSocket::new(socket.into_inner(), buffer_size / 4))
+        });
         let mut tls = HttpsConnector::from((tcp, identity.client_config(keys)?));
         tls.enforce_https();
         let client = Client::builder(TokioExecutor::new())

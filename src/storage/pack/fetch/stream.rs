@@ -2,21 +2,18 @@
 
 use std::fs::File;
 use std::io;
-use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
 use bytes::{Buf as _, Bytes};
 use gix_pack::data::entry::Header;
 
+use super::window::{Medium, Window};
 use super::{Base, PackPlan, Run, Step};
 use crate::HashKind;
 use crate::checksum::Checksum;
 use crate::decode::PACK_SIGNATURE;
 use crate::store::{MAIN_PACK, StoredEntry};
 
-/// The bytes of one read, which grow while the entries follow each other.
-const MIN_READ_LEN: usize = 4 << 10;
-pub(super) const MAX_READ_LEN: usize = 128 << 10;
 /// Exceeds the length of any entry's header.
 const MAX_HEADER_LEN: usize = 64;
 
@@ -31,7 +28,6 @@ pub enum StreamError {
 }
 
 /// A pack on its way to a client. It keeps its files open, so a repack may delete them meanwhile.
-/// All methods block.
 pub struct PackStream {
     hash: HashKind,
     window: Window,
@@ -56,17 +52,8 @@ pub struct PackStream {
     checksum: Option<Checksum>,
 }
 
-/// The part of a pack that was read last.
-struct Window {
-    files: Vec<Option<File>>,
-    pack: usize,
-    start: usize,
-    len: usize,
-    buffer: Vec<u8>,
-}
-
 impl PackStream {
-    /// `recoded` has the entries of the plan's recipes.
+    /// `recoded` has the entries of the plan's recipes. Blocks.
     pub fn open(
         objects_dir: &Path,
         hash: HashKind,
@@ -82,7 +69,7 @@ impl PackStream {
         let head = [PACK_SIGNATURE, &plan.objects.to_be_bytes()].concat();
         Ok(Self {
             hash,
-            window: Window { files, pack: 0, start: 0, len: 0, buffer: Vec::new() },
+            window: Window::new(files),
             runs: plan.runs.into_iter().rev().collect(),
             run_entries: plan.run_entries,
             shifts: vec![(0, 0)],
@@ -98,9 +85,14 @@ impl PackStream {
         })
     }
 
-    /// Extends `out` to `len` bytes, or to the end of the pack. After an error, the pack never gets
-    /// its trailer, so no client accepts it.
-    pub fn fill(&mut self, out: &mut Vec<u8>, len: usize) -> Result<(), StreamError> {
+    /// Extends `out` to `len` bytes, or as far as the pack is in the `medium`. After an error, the
+    /// pack never gets its trailer, so no client accepts it.
+    pub fn fill(
+        &mut self,
+        out: &mut Vec<u8>,
+        len: usize,
+        medium: Medium,
+    ) -> Result<(), StreamError> {
         let mut hashed = out.len();
         while out.len() < len {
             let room = len - out.len();
@@ -109,11 +101,18 @@ impl PackStream {
             } else if !self.body.is_empty() {
                 out.extend_from_slice(&self.body.split_to(room.min(self.body.len())));
             } else if let Some(rest) = self.rest {
+                if !self.window.load(rest, 1, medium)? {
+                    break;
+                }
                 out.extend_from_slice(self.consume(rest, room)?);
             } else if !self.runs.is_empty() {
-                self.begin_run_entry()?;
+                if !self.begin_run_entry(medium)? {
+                    break;
+                }
             } else if !self.steps.is_empty() {
-                self.begin_step()?;
+                if !self.begin_step(medium)? {
+                    break;
+                }
             } else if let Some(mut checksum) = self.checksum.take() {
                 checksum.update(&out[hashed..]);
                 hashed = out.len();
@@ -133,22 +132,39 @@ impl PackStream {
     }
 
     /// Checks and discards up to `len` bytes of the current entry. Returns whether it has more.
+    /// Blocks.
     pub fn skip_in_entry(&mut self, mut len: usize) -> Result<bool, StreamError> {
         while let Some(rest) = self.rest.filter(|_| len > 0) {
+            self.window.load(rest, 1, Medium::Disk)?;
             len -= self.consume(rest, len)?.len();
         }
         Ok(self.rest.is_some())
     }
 
-    fn begin_run_entry(&mut self) -> Result<(), StreamError> {
-        let run = self.runs.last_mut().ok_or(StreamError::Malformed)?;
-        let mut next = || self.run_entries.try_get_u32().map_err(|_| StreamError::Malformed);
-        let len = next()? as usize;
-        let offset = run.start;
-        self.rest = Some(StoredEntry { pack: MAIN_PACK, offset, len, crc: next()?.to_be_bytes() });
-        run.start += len;
-        self.runs.pop_if(|run| run.start >= run.end);
+    /// Makes a stored entry the current one. Returns `false` if its header is not in the `medium`.
+    fn begin_stored(&mut self, entry: StoredEntry, medium: Medium) -> Result<bool, StreamError> {
+        let is_loaded = self.window.load(entry, entry.len.min(MAX_HEADER_LEN), medium)?;
+        self.rest = is_loaded.then_some(entry);
         self.crc.reset();
+        Ok(is_loaded)
+    }
+
+    /// Returns `false`, having done nothing, if the entry is not in the `medium`.
+    fn begin_run_entry(&mut self, medium: Medium) -> Result<bool, StreamError> {
+        let (Some(run), &[len, crc, ..]) = (self.runs.last(), self.run_entries.as_chunks().0)
+        else {
+            return Err(StreamError::Malformed);
+        };
+        let offset = run.start;
+        let len = u32::from_be_bytes(len) as usize;
+        if !self.begin_stored(StoredEntry { pack: MAIN_PACK, offset, len, crc }, medium)? {
+            return Ok(false);
+        }
+        self.run_entries.advance(size_of::<[u32; 2]>());
+        self.runs.pop_if(|run| {
+            run.start += len;
+            run.start >= run.end
+        });
 
         if self.moved(offset) != self.len {
             self.shifts.push((offset, self.len));
@@ -167,7 +183,7 @@ impl PackStream {
             }
         }
         self.end_header();
-        Ok(())
+        Ok(true)
     }
 
     /// Returns the offset in the response of an entry of a run.
@@ -179,15 +195,17 @@ impl PackStream {
         to + (offset - from) as u64
     }
 
-    fn begin_step(&mut self) -> Result<(), StreamError> {
+    /// Like [`Self::begin_run_entry`].
+    fn begin_step(&mut self, medium: Medium) -> Result<bool, StreamError> {
         let (step, rest) =
             postcard::take_from_bytes::<Step>(&self.steps).map_err(|_| StreamError::Malformed)?;
-        self.steps.advance(self.steps.len() - rest.len());
-        self.crc.reset();
-        self.rest = step.stored;
-        if step.stored.is_none() {
-            self.body = self.recoded.next().ok_or(StreamError::Malformed)?;
+        let step_len = self.steps.len() - rest.len();
+        match step.stored {
+            Some(entry) if !self.begin_stored(entry, medium)? => return Ok(false),
+            Some(_) => {}
+            None => self.body = self.recoded.next().ok_or(StreamError::Malformed)?,
         }
+        self.steps.advance(step_len);
         // A recipe may have found its base of no use.
         if let Some(base) = step.base
             && let Some((_, size, old_len)) = self.delta_header()?
@@ -204,13 +222,13 @@ impl PackStream {
             self.replace_header(new, size, old_len)?;
         }
         self.end_header();
-        Ok(())
+        Ok(true)
     }
 
     /// Returns the header of the current entry with its size and length, if it is a delta.
-    fn delta_header(&mut self) -> Result<Option<(Header, u64, usize)>, StreamError> {
+    fn delta_header(&self) -> Result<Option<(Header, u64, usize)>, StreamError> {
         let start = match self.rest {
-            Some(rest) => self.window.read(rest, rest.len.min(MAX_HEADER_LEN))?,
+            Some(rest) => self.window.bytes(rest),
             None => &self.body,
         };
         let entry = gix_pack::data::Entry::from_bytes(start, 0, self.hash.gix());
@@ -240,10 +258,10 @@ impl PackStream {
         self.len += (self.head.len() + self.body.len() + stored_len) as u64;
     }
 
-    /// Returns up to `max_len` further bytes of the current entry. Its last ones come only if the
+    /// Returns up to `max_len` loaded bytes of the current entry. Its last ones come only if the
     /// CRC matches.
     fn consume(&mut self, rest: StoredEntry, max_len: usize) -> Result<&[u8], StreamError> {
-        let bytes = self.window.read(rest, 1)?;
+        let bytes = self.window.bytes(rest);
         let bytes = &bytes[..bytes.len().min(max_len)];
         self.crc.update(bytes);
         let len = rest.len - bytes.len();
@@ -253,30 +271,5 @@ impl PackStream {
         self.rest =
             (len > 0).then_some(StoredEntry { offset: rest.offset + bytes.len(), len, ..rest });
         Ok(bytes)
-    }
-}
-
-impl Window {
-    /// Returns at least `min_len` bytes of the start of `entry`.
-    fn read(&mut self, entry: StoredEntry, min_len: usize) -> Result<&[u8], StreamError> {
-        let end = self.start + self.len;
-        let is_ahead = entry.pack == self.pack && entry.offset >= self.start;
-        if !is_ahead || entry.offset + min_len > end {
-            let is_next = is_ahead && entry.offset < end + MIN_READ_LEN;
-            let len = if is_next { 2 * self.len } else { 0 };
-            let len = len.max(entry.len).clamp(MIN_READ_LEN, MAX_READ_LEN);
-            self.buffer.resize(self.buffer.len().max(len), 0);
-            let file = self.files.get(entry.pack).and_then(Option::as_ref);
-            let file = file.ok_or(StreamError::Malformed)?;
-            self.len = file.read_at(&mut self.buffer[..len], entry.offset as u64)?;
-            self.pack = entry.pack;
-            self.start = entry.offset;
-        }
-        let bytes = &self.buffer[entry.offset - self.start..self.len];
-        // The file is shorter than its index says.
-        if bytes.len() < min_len {
-            return Err(StreamError::Corrupt);
-        }
-        Ok(&bytes[..bytes.len().min(entry.len)])
     }
 }

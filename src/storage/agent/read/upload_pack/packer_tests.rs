@@ -23,10 +23,10 @@ use trued_runtime::shutdown::Shutdown;
 
 use super::lines::write_line;
 use super::{ContentEncoding, GitReadRequest, ReadCaller, ReadOptions, ReadServer};
-use crate::repair;
 use crate::testing::fileserver::{ID, Origin, TestFileserver, git, operation_context};
 use crate::traffic::admission::{Admission, Machine};
 use crate::traffic::operation_log::OperationLog;
+use crate::{AdmissionSettings, repair};
 
 const HIDDEN: &str = "refs/pull";
 
@@ -142,7 +142,7 @@ impl Server {
     async fn import(origin: &Origin) -> Self {
         let files = TestFileserver::start("fs1").await;
         files.import(origin).await.unwrap();
-        let settings = Default::default();
+        let settings = AdmissionSettings::default();
         let machine = Machine::detect(&settings);
         let admission = Admission::new(settings, machine);
         let log = OperationLog::new(Arc::default());

@@ -19,7 +19,7 @@ use trued_model::id::RepositoryId;
 use trued_model::wire::read::{FailureKind, GitFailure, RefState};
 use trued_model::wire::{RpcError, RpcErrorCode};
 use trued_pack::ObjectId;
-use trued_pack::fetch::{PackPlan, PackStream, StreamError};
+use trued_pack::fetch::{Medium, PackPlan, PackStream, StreamError};
 use trued_runtime::blocking;
 use trued_runtime::memory::{MemoryBudget, Reservation};
 
@@ -34,7 +34,7 @@ use crate::replica::ref_cache::RefSource;
 use crate::replica::ref_check;
 use crate::replica::store::ReplicaStore;
 
-/// Bytes that one blocking call assembles.
+/// Bytes that are assembled at a time.
 const BATCH_SIZE: usize = 4 * BLOCK_SIZE;
 /// With up to so many responses in progress, a batch is relayed as one block. That is cheaper, but
 /// each slow client keeps a block in a router's memory.
@@ -116,7 +116,9 @@ impl Producer {
     /// bad byte, which in a large entry is long before its CRC is known.
     async fn check_abandoned(&self, pack: SharedStream, meter: &UsageMeter) {
         let skip = |pack: &mut PackStream| pack.skip_in_entry(BATCH_SIZE);
-        while let Ok(true) = self.read(&pack, meter, skip).await {}
+        while let Ok(true) = self.read_disk(&pack, skip).await {
+            self.charge_batch(meter);
+        }
     }
 
     async fn prepare(
@@ -236,7 +238,7 @@ impl Producer {
         }
         self.spool.begin_checked_pack(prepared.bytes);
         // Rot that is found before any output lets the router try another replica unnoticed.
-        let mut blocks = self.read_batch(&mut prepared.pack, meter).await?;
+        let mut blocks = self.read_batch(&mut prepared.pack, Medium::Disk, meter).await?;
         let mut start = std::mem::take(&mut prepared.preamble);
 
         let must_queue = !blocks.is_empty() && self.try_take_slot().is_none();
@@ -253,7 +255,8 @@ impl Producer {
             for block in blocks {
                 self.send_output(block.into()).await?;
             }
-            blocks = self.read_batch(&mut prepared.pack, meter).await?;
+            // Handing each batch to another thread and back would cost a tenth of a clone.
+            blocks = self.read_batch(&mut prepared.pack, Medium::Memory, meter).await?;
         }
         Ok(())
     }
@@ -267,28 +270,37 @@ impl Producer {
     async fn read_batch(
         &self,
         pack: &mut Option<SharedStream>,
+        preferred: Medium,
         meter: &UsageMeter,
     ) -> Result<Vec<Vec<u8>>, GitFailure> {
         let Some(stream) = pack else { return Ok(Vec::new()) };
         let are_few = self.server.started.lock().len() <= FEW_RESPONSES;
         let block_size = if are_few { BATCH_SIZE } else { BLOCK_SIZE };
-        let read = move |stream: &mut PackStream| {
-            Ok((assemble(stream, block_size)?, stream.is_finished()))
-        };
-        let (blocks, is_finished) = self.read(stream, meter, read).await?;
-        pack.take_if(|_| is_finished);
+        let read = move |stream: &mut PackStream, medium| assemble(stream, block_size, medium);
+        let mut blocks = Vec::new();
+        if preferred == Medium::Memory {
+            tokio::task::consume_budget().await;
+            let cached = read(&mut stream.lock(), Medium::Memory);
+            blocks = cached.map_err(|error| diagnose(&self.server.store, self.id, error))?;
+        }
+        if blocks.is_empty() {
+            blocks = self.read_disk(stream, move |stream| read(stream, Medium::Disk)).await?;
+        }
+        self.charge_batch(meter);
+        pack.take_if(|stream| stream.lock().is_finished());
         Ok(blocks)
     }
 
-    /// Reads and charges up to [`BATCH_SIZE`].
-    async fn read<T: Send + 'static>(
-        &self,
-        stream: &SharedStream,
-        meter: &UsageMeter,
-        read: impl FnOnce(&mut PackStream) -> Result<T, StreamError> + Send + 'static,
-    ) -> Result<T, GitFailure> {
+    fn charge_batch(&self, meter: &UsageMeter) {
         meter.add(ResourceUsage { cpu: CPU_PER_BATCH, memory: ByteSize::ZERO });
         self.charge(meter.total());
+    }
+
+    async fn read_disk<T: Send + 'static>(
+        &self,
+        stream: &SharedStream,
+        read: impl FnOnce(&mut PackStream) -> Result<T, StreamError> + Send + 'static,
+    ) -> Result<T, GitFailure> {
         let stream = Arc::clone(stream);
         let read = blocking::run(move || read(&mut stream.lock()));
         let read = tokio::time::timeout(DISK_TIMEOUT, read).await.map_err(|_| hung())?;
@@ -299,25 +311,43 @@ impl Producer {
 
 /// Reads up to [`BATCH_SIZE`] of packets, into blocks of `block_size`. The last packet is followed
 /// by the end of the response.
-fn assemble(pack: &mut PackStream, block_size: usize) -> Result<Vec<Vec<u8>>, StreamError> {
+fn assemble(
+    pack: &mut PackStream,
+    block_size: usize,
+    medium: Medium,
+) -> Result<Vec<Vec<u8>>, StreamError> {
     let mut blocks = Vec::new();
-    while blocks.len() * block_size < BATCH_SIZE && !pack.is_finished() {
+    let mut has_more = !pack.is_finished();
+    while has_more && blocks.len() * block_size < BATCH_SIZE {
         let mut block = Vec::with_capacity(block_size);
-        while block.len() < block_size && !pack.is_finished() {
-            let start = block.len();
-            block.extend_from_slice(pktline::KEEPALIVE);
-            pack.fill(&mut block, start + BLOCK_SIZE)?;
-            let length = format!("{:04x}", block.len() - start);
-            block[start..][..LENGTH_PREFIX_LEN].copy_from_slice(length.as_bytes());
+        while has_more && block.len() < block_size {
+            has_more = write_packet(pack, &mut block, medium)? == BLOCK_SIZE && !pack.is_finished();
         }
         if pack.is_finished() {
             block.extend_from_slice(pktline::FLUSH);
-            // A cached block must not keep the unused capacity.
-            block.shrink_to_fit();
         }
-        blocks.push(block);
+        // A cached block must not keep the unused capacity.
+        block.shrink_to_fit();
+        blocks.extend(Some(block).filter(|block| !block.is_empty()));
     }
     Ok(blocks)
+}
+
+/// Appends a packet of the data band unless it would be empty. Returns its length.
+fn write_packet(
+    pack: &mut PackStream,
+    out: &mut Vec<u8>,
+    medium: Medium,
+) -> Result<usize, StreamError> {
+    let start = out.len();
+    out.extend_from_slice(pktline::KEEPALIVE);
+    pack.fill(out, start + BLOCK_SIZE, medium)?;
+    let len = out.len() - start;
+    out[start..][..LENGTH_PREFIX_LEN].copy_from_slice(format!("{len:04x}").as_bytes());
+    if len == pktline::KEEPALIVE.len() {
+        out.truncate(start);
+    }
+    Ok(out.len() - start)
 }
 
 /// Flags the replica if the error is its fault, which sends the client's retry to another one.
