@@ -397,8 +397,10 @@ impl GitCommand {
             tracing::info_span!("git", command, exit = tracing::field::Empty)
         };
         let allowance = || repository.map_or(ByteSize::ZERO, memory::object_allowance);
-        let limit = self.git.memory_limit.map(|limit| limit + allowance());
-        RunningGit::start(process, limit, &self.git.shared, span, self.is_noise)
+        if let Some(limit) = self.git.memory_limit {
+            memory::apply_limit(&mut process, limit + allowance());
+        }
+        RunningGit::start(process, &self.git.shared, span, self.is_noise)
     }
 }
 

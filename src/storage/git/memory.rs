@@ -3,12 +3,12 @@
 //! The limit is `RLIMIT_DATA`, which counts the heap and thread stacks. `RLIMIT_AS` would also
 //! count the packs that git maps, and so fail on any large repository.
 
-use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::num::NonZero;
+use std::os::unix::process::CommandExt as _;
 use std::path::Path;
+use std::process::Command;
 use trued_model::ByteSize;
-
-use crate::usage;
 
 /// Heap bytes allowed per byte of pack index. An index has about 28 bytes per object, and
 /// `pack-objects` needs up to about 400 for each object that it sends.
@@ -47,15 +47,16 @@ pub(super) fn object_allowance(repository: &Path) -> ByteSize {
     ByteSize::new(bytes.saturating_mul(HEAP_PER_INDEX_BYTE))
 }
 
-/// Limits a process that has just started. Its later children inherit the limit, and any that it
-/// has already started are found afterwards.
-pub(super) fn apply_limit(process: Pid, limit: ByteSize) {
+/// Limits the process of a command, and each of its children. A limit that is set from outside can
+/// come too late.
+pub(super) fn apply_limit(command: &mut Command, limit: ByteSize) {
     let limit = Some(getrlimit(Resource::Data).current.unwrap_or(u64::MAX).min(limit.as_u64()));
-    let mut pending = vec![process];
-    while let Some(process) = pending.pop() {
-        // This fails only if the process has exited.
-        let _ = prlimit(Some(process), Resource::Data, Rlimit { current: limit, maximum: limit });
-        pending.extend(usage::children(process));
+    let apply = move || Ok(setrlimit(Resource::Data, Rlimit { current: limit, maximum: limit })?);
+    // SAFETY: between `fork` and `exec`, this makes one system call. It takes no lock and allocates
+    // nothing.
+    #[expect(unsafe_code, reason = "std has no safe way to set a child's limits")]
+    unsafe {
+        command.pre_exec(apply);
     }
 }
 

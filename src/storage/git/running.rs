@@ -19,11 +19,10 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use trued_model::ByteSize;
 use wait4::Wait4 as _;
 
 use super::usage::{self, MeteredProcess, ResourceUsage};
-use super::{GitError, GitState, memory, reports_failed_allocation, throttle};
+use super::{GitError, GitState, reports_failed_allocation, throttle};
 
 /// Time between SIGTERM and SIGKILL.
 const TERM_GRACE_PERIOD: Duration = Duration::from_secs(2);
@@ -206,16 +205,12 @@ impl RunningGit {
 
     pub(super) fn start(
         mut process: Command,
-        memory_limit: Option<ByteSize>,
         shared: &Arc<GitState>,
         span: tracing::Span,
         is_noise: fn(&str) -> bool,
     ) -> Result<Self, GitError> {
         let mut child = process.spawn().map_err(GitError::Start)?;
         let group = Some(Pid::from_child(&child));
-        if let Some(limit) = memory_limit {
-            memory::apply_limit(Pid::from_child(&child), limit);
-        }
         shared.running.fetch_add(1, Ordering::Relaxed);
         shared.started.fetch_add(1, Ordering::Relaxed);
 

@@ -101,25 +101,20 @@ impl MeteredProcess {
 pub(super) fn measure(process: Pid) -> ResourceUsage {
     let mut ticks = 0;
     let mut pages = 0;
-    let mut pending = vec![process];
+    let mut pending = vec![process.as_raw_nonzero().get()];
     for _ in 0..MAX_PROCESSES {
         let Some(pid) = pending.pop() else { break };
         // A process that has just exited has no files, and counts as zero.
         let read = |name: &str| read_to_string(format!("/proc/{pid}/{name}")).unwrap_or_default();
         ticks += parse_ticks(&read("stat")).unwrap_or(0);
         pages += parse_private_pages(&read("statm")).unwrap_or(0);
-        pending.extend(children(pid));
+        let children = read(&format!("task/{pid}/children"));
+        pending.extend(children.split_whitespace().filter_map(|child| child.parse::<i32>().ok()));
     }
 
     let millis = ticks.saturating_mul(1_000) / rustix::param::clock_ticks_per_second().max(1);
     let memory = ByteSize::new(pages * rustix::param::page_size() as u64);
     ResourceUsage { cpu: Duration::from_millis(millis), memory }
-}
-
-/// Returns the children that the main thread of a process has started.
-pub(super) fn children(pid: Pid) -> Vec<Pid> {
-    let children = read_to_string(format!("/proc/{pid}/task/{pid}/children")).unwrap_or_default();
-    children.split_whitespace().filter_map(|child| Pid::from_raw(child.parse().ok()?)).collect()
 }
 
 /// Sums the user and system ticks of a process and its exited children. These fields follow the
