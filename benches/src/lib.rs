@@ -2,8 +2,8 @@
 //!
 //! The `trued-bench` binary ([`cli`]) runs them and prints their results. Benchmarks write only to
 //! synthetic fleets and reject a database that contains anything else. `content`, `forks`, `herd`,
-//! `pushes`, `reads`, `routing` and `small-repositories` instead start real processes in a temporary
-//! directory.
+//! `pushes`, `reads`, `routing` and `small-repositories` instead start real processes in a
+//! temporary directory.
 
 pub mod agents;
 pub mod cli;

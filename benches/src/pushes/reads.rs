@@ -14,7 +14,7 @@ use trued_db::Database;
 use super::stock::StockServer;
 use super::writers::{fast_import, git, run};
 use super::{Figure, SETTLE_TIME, Servers, per_request, turns};
-use crate::herd::fleet::{NAME, stdout_of};
+use crate::herd::fleet::{LocalFleet, NAME, stdout_of};
 use crate::herd::percentile;
 use crate::meter::ratio;
 
@@ -22,6 +22,7 @@ use crate::meter::ratio;
 const SMALL_READ_FACTOR: u32 = 10;
 /// How long the CPU time of the idle fleet is measured: two heartbeats.
 const IDLE_TIME: Duration = Duration::from_secs(4);
+const INDEX_TIMEOUT: Duration = Duration::from_mins(30);
 /// Limits the files that are edited, so that a commit is a small one.
 const MAX_FILE_SIZE: u64 = 64 << 10;
 
@@ -78,6 +79,7 @@ pub async fn measure(
     let stock = StockServer::start().await?;
     let (source, url) = stock.copy(NAME, repository)?;
     let servers = Servers::start_beside(stock, &source, url, program, db).await?;
+    wait_for_indexes(&servers.fleet).await?;
     let mut editor = Editor::clone(&source)?;
     let mut figures = Vec::new();
     for read in reads {
@@ -85,6 +87,17 @@ pub async fn measure(
         figures.extend(measure_read(*read, &servers, &mut editor, samples).await?);
     }
     Ok(figures)
+}
+
+/// Waits until a goal has given large replicas a commit-graph, which is no cost of a read.
+async fn wait_for_indexes(fleet: &LocalFleet) -> anyhow::Result<()> {
+    let query = "SELECT 'pending' FROM replica_details WHERE bytes > 64 << 20 AND NOT indexed";
+    let started = Instant::now();
+    while fleet.cli(["sql", query, "-o", "json"])?.contains("\"pending\"") {
+        ensure!(started.elapsed() < INDEX_TIMEOUT, "the replicas got no commit-graph");
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+    fleet.wait_until_idle().await
 }
 
 async fn measure_read(
