@@ -13,6 +13,7 @@ use super::promises::{MAX_UNREPORTED, Promise};
 use super::transport::Role;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
+use trued_testkit::git::SERVED_BY_GIT;
 use trued_testkit::up::replica_path;
 use trued_testkit::{secs, wait_until};
 
@@ -78,13 +79,13 @@ pub fn silent_fault(fleet: &ChaosFleet, client: &mut Client, kind: FaultKind) {
     // Each router learns by itself which fileserver to avoid.
     client.only_router = Some(0);
     // The push keeps the clone from being served from a cache.
-    let push_and_clone = |client: &mut Client| {
+    let push_and_clone = |client: &mut Client, needs_git: bool| {
         writes::push_shared(client, repository);
         let earlier = fleet.git.servers_of(repository.id).len();
-        reads::clone(client, repository)?;
+        reads::clone_with(client, repository, needs_git.then_some(SERVED_BY_GIT).as_slice())?;
         Some(fleet.git.servers_of(repository.id).split_off(earlier))
     };
-    let n = client.insist(|client| push_and_clone(client)?.pop()).expect("clone with git");
+    let n = client.insist(|client| push_and_clone(client, true)?.pop()).expect("clone with git");
     eprintln!("silent fault: {kind:?} on fs-{n}, which serves {repository}");
     model.calm.end();
     if kind == FaultKind::GitHangs {
@@ -97,7 +98,9 @@ pub fn silent_fault(fleet: &ChaosFleet, client: &mut Client, kind: FaultKind) {
     with_viewer(model, || {
         let deadline = Instant::now() + MAX_UNREPORTED * 2;
         while (harmed <= MAX_HARMED_CLONES || Instant::now() < deadline)
-            && !(0..CLONES_IN_A_ROW).all(|_| push_and_clone(client).is_some_and(is_unharmed))
+            && !(0..CLONES_IN_A_ROW).all(|_| {
+                push_and_clone(client, kind == FaultKind::GitHangs).is_some_and(is_unharmed)
+            })
         {
             harmed += 1;
         }

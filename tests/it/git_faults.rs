@@ -3,7 +3,7 @@
 use crate::router::{clone_url, read_order};
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
-use trued_testkit::git::{git, git_client, git_client_ok};
+use trued_testkit::git::{SERVED_BY_GIT, git, git_client, git_client_ok};
 use trued_testkit::http::http_get;
 use trued_testkit::source::small;
 use trued_testkit::up::LocalFleet;
@@ -47,7 +47,9 @@ impl Fixture {
 
     fn clones(&self) -> bool {
         let directory = tempfile::tempdir().unwrap();
-        git_client(directory.path(), &["clone", "--bare", &self.url]).status.success()
+        git_client(directory.path(), &["clone", "--bare", SERVED_BY_GIT, &self.url])
+            .status
+            .success()
     }
 
     fn wait_for_report(&self, message: &str, request: impl Fn()) {
@@ -142,5 +144,5 @@ fn a_read_that_outlasts_the_deadline_on_every_replica_is_served() {
         ("TRUED_ROUTER__DEADLINE", "4s"),
     ]);
     fixture.inject("*", "upload-pack", "sleep 5");
-    git_client_ok(fixture.up.directory.path(), &["clone", "--bare", &fixture.url]);
+    git_client_ok(fixture.up.directory.path(), &["clone", "--bare", SERVED_BY_GIT, &fixture.url]);
 }

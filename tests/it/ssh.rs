@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use trued_testkit::engine::TestDatabase;
 use trued_testkit::fleet::TestFleet;
-use trued_testkit::git::{git, git_client_with, output_text};
+use trued_testkit::git::{SERVED_BY_GIT, git, git_client_with, output_text};
 use trued_testkit::port::free_port;
 use trued_testkit::process::Process;
 use trued_testkit::source::{heavy, small};
@@ -247,7 +247,8 @@ fn vanished_ssh_client_leaves_no_process() {
     rustix::fs::mkfifoat(rustix::fs::CWD, &fifo, rustix::fs::Mode::RWXU).unwrap();
     let ssh = fixture.ann.command_line();
     let url = url(fixture.port);
-    let clone = format!("git -c core.sshCommand='{ssh}' clone -q --depth 1 {url} clone");
+    let clone =
+        format!("git -c core.sshCommand='{ssh}' clone -q --depth 1 {SERVED_BY_GIT} {url} clone");
     assert_cancelled(&fixture, &clone, "pack-objects");
 }
 

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use trued_model::traffic::{CacheResult, Operation, OperationOutcome, OperationRecord};
 use trued_testkit::engine::TestDatabase;
 use trued_testkit::fleet::TestFleet;
-use trued_testkit::git::{git, git_client, git_client_ok, git_command, output_text};
+use trued_testkit::git::{SERVED_BY_GIT, git, git_client, git_client_ok, git_command, output_text};
 use trued_testkit::process::Process;
 use trued_testkit::source::small;
 use trued_testkit::{secs, wait_until};
@@ -43,11 +43,12 @@ impl Fixture {
         Self { fleet, source, url, metrics_address, directory }
     }
 
-    /// Makes a depth-1 clone with the given protocol version.
+    /// Makes a depth-1 clone with the given protocol version. Git answers it, so that a miss of the
+    /// cache shows as a process.
     fn shallow_clone(&self, version: u8) -> tempfile::TempDir {
         let clone = tempfile::tempdir_in(&self.directory).unwrap();
         let command = format!(
-            "-c protocol.version={version} clone -q --bare --template= --depth 1 {} .",
+            "-c protocol.version={version} clone -q --bare --template= --depth 1 {SERVED_BY_GIT} {} .",
             self.url
         );
         let output = git_client(clone.path(), &command.split(' ').collect::<Vec<_>>());
@@ -223,6 +224,8 @@ fn overload_follows_quota_overrides_and_marks_no_fileserver_offline() {
         if clients.iter_mut().map(Process::has_exited).filter(|exited| !exited).count() < 7 {
             let mut command = git_command(directory.path());
             command.args(["clone", "-q", "--bare", "--depth", "1", url]);
+            // Git blocks the slots, so that the packer's requests have to wait too.
+            command.args((clients.len() % 2 == 0).then_some(SERVED_BY_GIT));
             command.arg(directory.path().join(format!("clone-{}", clients.len())));
             clients.push(Process::start(&mut command));
         }

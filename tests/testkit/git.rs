@@ -144,3 +144,6 @@ pub fn output_text(output: &Output) -> String {
         String::from_utf8_lossy(&output.stderr)
     )
 }
+
+/// An option of `git clone` that omits nothing, but makes an agent start git instead of its packer.
+pub const SERVED_BY_GIT: &str = "--filter=blob:limit=1g";

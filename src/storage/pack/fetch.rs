@@ -10,6 +10,7 @@
 mod entries;
 mod history;
 mod reach;
+mod reach_cache;
 mod recode;
 mod stream;
 mod window;
@@ -20,10 +21,10 @@ use gix_hash::ObjectId;
 use gix_object::Kind;
 use serde::{Deserialize, Serialize};
 
-pub use reach::ReachCache;
+pub use reach_cache::ReachCache;
 pub use recode::{Recipe, recode};
-pub use stream::{PackStream, StreamError};
-pub use window::Medium;
+pub use stream::PackStream;
+pub use window::{Medium, StreamError};
 
 use crate::Declined;
 use crate::object::Tag;

@@ -108,11 +108,16 @@ pub fn fetch(client: &mut Client, repository: &Repository) -> Option<()> {
 }
 
 pub fn clone(client: &mut Client, repository: &Repository) -> Option<()> {
+    clone_with(client, repository, &[])
+}
+
+pub fn clone_with(client: &mut Client, repository: &Repository, options: &[&str]) -> Option<()> {
     let directory = tempfile::tempdir_in(&client.store).expect("create directory");
     let clone = directory.path();
     let started = Instant::now();
     let remote = client.remote(repository, Access::Read);
-    let send = || remote.git(clone, TIMEOUT, &["clone", "-q", "--bare", &remote.url, "."]);
+    let arguments = [&["clone", "-q", "--bare"], options, &[&remote.url, "."]].concat();
+    let send = || remote.git(clone, TIMEOUT, &arguments);
     client.request("clone", Some(repository), send).served()?;
     if !git_succeeds(clone, &["fsck", "--full"]) {
         client.report_loss(repository, &format!("the clone of {} is corrupt", remote.url));

@@ -2,7 +2,8 @@
 //! request and its response.
 //!
 //! A request first tries the fetch cache. Otherwise a [`producer`] answers a [`listing`] or a
-//! [`fetch`] itself, or runs git under admission control. Either way, the [`response`] is read from a spool.
+//! [`fetch`] itself, or runs git under admission control. Either way, the [`response`] is read from
+//! a spool.
 //!
 //! Git exits with the same status for a bad request and for a corrupt replica. The agent therefore
 //! reports the exit to the router, which compares replicas. The agent flags a replica itself only
@@ -17,8 +18,6 @@ mod gate;
 mod lines;
 mod listing;
 mod output;
-#[cfg(test)]
-mod packer_tests;
 mod producer;
 mod query;
 mod read_test;
@@ -555,15 +554,4 @@ fn to_rpc_error(failure: GitFailure) -> RpcError {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_known_protocols_reach_git() {
-        assert_eq!(protocol(Some("version=2")), Some("version=2"));
-        for other in ["version=3", "version=2:x", "version=2 ", "", "VERSION=2"] {
-            assert_eq!(protocol(Some(other)), None, "{other}");
-        }
-        assert_eq!(protocol(None), None);
-    }
-}
+mod tests;

@@ -520,10 +520,10 @@ mod tests {
             stats(temp.path()).unwrap().unpacked_bytes.as_u64()
         };
         let file = |number: u8, extension: &str| format!("pack/pack-{number:040}.{extension}");
-        assert_eq!(write(file(1, "pack"), 1_000), 0);
-        assert_eq!(write(file(2, "pack"), 100), 100);
-        assert_eq!(write(file(2, "idx"), 50), 100);
-        assert_eq!(write(format!("ab/{:038}", 0), 7), 107);
+        assert_eq!(write(file(1, "pack"), 1_000), 1_000, "a main pack needs a bitmap");
+        assert_eq!(write(file(2, "pack"), 100), 1_100);
+        assert_eq!(write(file(2, "idx"), 50), 1_100);
+        assert_eq!(write(format!("ab/{:038}", 0), 7), 1_107);
         assert_eq!(write(file(2, "bitmap"), 1), 1_007);
         assert_eq!(write(file(1, pack_moves::REPLACED), 0), 7);
         assert_eq!(write(file(3, "pack"), 500), 507);

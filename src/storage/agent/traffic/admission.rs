@@ -315,8 +315,8 @@ impl Ticket {
         }
     }
 
-    /// Takes a slot if one is free, nobody waits and the job is within its quotas. Returns the job's
-    /// share of threads.
+    /// Takes a slot if one is free, nobody waits and the job is within its quotas. Returns the
+    /// job's share of threads.
     pub(crate) fn try_start(&self) -> Option<usize> {
         let state = &mut *self.admission.state.lock();
         if !state.waiters.is_empty() {

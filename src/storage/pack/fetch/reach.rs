@@ -8,7 +8,6 @@ use std::collections::BTreeSet;
 use foldhash::{HashMap, HashSet};
 use gix_hash::ObjectId;
 use gix_object::Kind;
-use hashlink::LruCache;
 
 use super::history::History;
 use crate::bitmap::Bits;
@@ -24,18 +23,6 @@ const MAX_COMPARED_PARENTS: usize = 16;
 
 /// A walk of up to so many commits is not worth remembering.
 const CHEAP_WALK: usize = 8;
-/// Each has one bit for each object of its pack.
-const CACHED_WALKS: usize = 32;
-
-/// Remembers what sets of commits reach in a main pack. Git gives few branches a bitmap, so every
-/// clone would walk the others again, although pushes only add commits outside that pack.
-pub struct ReachCache(LruCache<Vec<u8>, Bits>);
-
-impl Default for ReachCache {
-    fn default() -> Self {
-        Self(LruCache::new(CACHED_WALKS))
-    }
-}
 
 #[derive(Default)]
 pub(super) struct Reach {

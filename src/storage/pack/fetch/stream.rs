@@ -7,7 +7,7 @@ use std::path::Path;
 use bytes::{Buf as _, Bytes};
 use gix_pack::data::entry::Header;
 
-use super::window::{Medium, Window};
+use super::window::{Medium, StreamError, Window};
 use super::{Base, PackPlan, Run, Step};
 use crate::HashKind;
 use crate::checksum::Checksum;
@@ -16,16 +16,6 @@ use crate::store::{MAIN_PACK, StoredEntry};
 
 /// Exceeds the length of any entry's header.
 const MAX_HEADER_LEN: usize = 64;
-
-#[derive(Debug, thiserror::Error)]
-pub enum StreamError {
-    #[error("a stored object is corrupt")]
-    Corrupt,
-    #[error("the plan of a pack is malformed")]
-    Malformed,
-    #[error(transparent)]
-    Io(#[from] io::Error),
-}
 
 /// A pack on its way to a client. It keeps its files open, so a repack may delete them meanwhile.
 pub struct PackStream {

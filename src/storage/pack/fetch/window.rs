@@ -6,11 +6,20 @@ use std::os::unix::fs::FileExt as _;
 
 use rustix::io::{ReadWriteFlags, preadv2};
 
-use super::StreamError;
 use crate::store::StoredEntry;
 
 const MIN_READ_LEN: usize = 4 << 10;
 pub(super) const MAX_READ_LEN: usize = 128 << 10;
+
+#[derive(Debug, thiserror::Error)]
+pub enum StreamError {
+    #[error("a stored object is corrupt")]
+    Corrupt,
+    #[error("the plan of a pack is malformed")]
+    Malformed,
+    #[error(transparent)]
+    Io(#[from] std::io::Error),
+}
 
 /// From where bytes may be read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -1,4 +1,5 @@
-//! Tests of the packer on real replicas, with stock git as the reference and as the client.
+//! Tests of reads and the packer on real replicas, with stock git as the reference and as the
+//! client.
 
 mod comparison;
 mod faults;
@@ -210,4 +211,13 @@ impl Server {
 /// Reads the rest of a response. Returns `None` if it fails.
 async fn finish(body: Body) -> Option<Response> {
     to_bytes(body, usize::MAX).await.ok().map(|body| Response::parse(&body))
+}
+
+#[test]
+fn only_known_protocols_reach_git() {
+    assert_eq!(super::protocol(Some("version=2")), Some("version=2"));
+    for other in ["version=3", "version=2:x", "version=2 ", "", "VERSION=2"] {
+        assert_eq!(super::protocol(Some(other)), None, "{other}");
+    }
+    assert_eq!(super::protocol(None), None);
 }

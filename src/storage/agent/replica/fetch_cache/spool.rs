@@ -335,8 +335,8 @@ impl SpoolWriter {
         }
     }
 
-    /// Declares the response a pack of about `bytes` from the packer. A large one stays in the cache
-    /// only if another request has wanted it too.
+    /// Declares the response a pack of about `bytes` from the packer. A large one stays in the
+    /// cache only if another request has wanted it too.
     pub(crate) fn begin_checked_pack(&mut self, bytes: u64) {
         let is_cheap =
             bytes > WINDOW_SIZE && self.fill.as_ref().is_some_and(|fill| !fill.is_repeated());

@@ -102,7 +102,8 @@ impl Fixture {
             .body(format!("0012command=fetch\n0001{want}000ddeepen 1\n0009done\n0000"))
     }
 
-    /// Starts a depth-1 fetch. On return, the request has started git or joined another request.
+    /// Starts a depth-1 fetch without `ofs-delta`, which the packer needs. On return, the request
+    /// has started git or joined another request.
     async fn fetch(&self) -> reqwest::Response {
         self.fetch_request(&read_grant()).send().await.unwrap().error_for_status().unwrap()
     }
@@ -208,14 +209,14 @@ impl GitClient {
     }
 }
 
-/// Returns a command for each kind of request that can be queued.
+/// Returns a command for each kind of request that can be queued, and that git answers.
 fn client_commands() -> Vec<&'static str> {
     let version = git_uncompressed(Path::new("/"), &["version"]);
     let numbers = version.trim_start_matches("git version ").split('.').take(2);
     let numbers: Vec<u32> = numbers.map(|number| number.parse().unwrap()).collect();
     let mut commands = vec![
-        "-c protocol.version=0 clone --quiet --bare URL clone",
-        "-c protocol.version=2 clone --quiet --bare URL clone",
+        "-c protocol.version=0 clone --quiet --bare --shallow-since=1980-01-01 URL clone",
+        "-c protocol.version=2 clone --quiet --bare --shallow-since=1980-01-01 URL clone",
     ];
     // Older clients cannot request archives over HTTP.
     if (numbers[0], numbers[1]) >= (2, 44) {

@@ -2,7 +2,8 @@
 //! it declines.
 //!
 //! Everything that can decline precedes the first byte of output. That work takes turns at the
-//! pack checker instead of a slot. The download then holds neither a checker nor a pin on the packs.
+//! pack checker instead of a slot. The download then holds neither a checker nor a pin on the
+//! packs.
 
 use std::sync::Arc;
 use std::time::Duration;
