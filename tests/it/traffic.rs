@@ -225,7 +225,7 @@ fn overload_follows_quota_overrides_and_marks_no_fileserver_offline() {
             let mut command = git_command(directory.path());
             command.args(["clone", "-q", "--bare", "--depth", "1", url]);
             // Git blocks the slots, so that the packer's requests have to wait too.
-            command.args((clients.len() % 2 == 0).then_some(SERVED_BY_GIT));
+            command.args(clients.len().is_multiple_of(2).then_some(SERVED_BY_GIT));
             command.arg(directory.path().join(format!("clone-{}", clients.len())));
             clients.push(Process::start(&mut command));
         }

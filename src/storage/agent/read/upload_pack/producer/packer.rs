@@ -366,6 +366,7 @@ fn diagnose(store: &ReplicaStore, id: RepositoryId, error: StreamError) -> GitFa
     }
     tracing::warn!(repository.id = id.0, reason, "cannot send a pack; replica flagged");
     store.inventory.flag_corrupt(id);
+    let reason = format!("trued: this replica is damaged ({reason}); try again");
     GitFailure { kind: FailureKind::Transfer, reason }
 }
 
