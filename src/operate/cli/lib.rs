@@ -44,6 +44,7 @@ use trued_runtime::telemetry;
 
 /// Parses the command line and runs the command.
 pub fn main() -> ExitCode {
+    trued_server::allocator::configure();
     // An agent's child needs no runtime, logging or configuration.
     if let Some(exit) = trued_server::run_pack_checker_if_requested() {
         return exit;

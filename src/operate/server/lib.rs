@@ -5,7 +5,7 @@
 //! prints. The caller parses arguments, reports progress and maps [`ServerError`] to an exit code.
 
 mod admin_storage;
-mod allocator;
+pub mod allocator;
 pub mod credentials;
 pub mod database;
 pub mod dependencies;
