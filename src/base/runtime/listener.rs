@@ -14,6 +14,7 @@
 mod address;
 mod connection;
 mod header_timer;
+mod send_buffer;
 mod shares;
 #[cfg(test)]
 mod tests;

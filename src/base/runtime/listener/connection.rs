@@ -1,6 +1,7 @@
 //! Serves one connection: the TLS handshake, then HTTP/1.1 requests.
 
 use super::header_timer::HeaderTimer;
+use super::send_buffer::{self, SendBuffer};
 use super::shares::{Phase, Slot};
 use super::{Server, Transport};
 use crate::memory::{Account, MemoryError, Reservation};
@@ -39,9 +40,6 @@ use trued_model::key::PublicKey;
 const MAX_HEADER_BYTES: usize = 32 * 1024;
 /// Header timeout for a peer with a trusted key, whose pool keeps an unused connection for 30 s.
 const TRUSTED_HEADER_TIMEOUT: Duration = Duration::from_mins(1);
-/// Socket send buffer in bytes. An auto-tuned buffer grows to megabytes and accepts data only when
-/// a third is free, so a slow reader would hold kernel memory and appear stalled.
-const SEND_BUFFER: usize = 256 * 1024;
 /// Encrypted bytes that may wait for room in the socket. Every slow reader holds this much memory.
 const TLS_SEND_BUFFER: usize = 32 * 1024;
 /// The same for a peer with a trusted key, so that a full frame of a read takes one write.
@@ -84,7 +82,7 @@ struct Connection {
 pub fn configure_socket(stream: &TcpStream, send_timeout: Option<Duration>) {
     // The connection works without these options, so failures are ignored.
     let _ = stream.set_nodelay(true);
-    let _ = sockopt::set_socket_send_buffer_size(stream, SEND_BUFFER);
+    let _ = sockopt::set_socket_send_buffer_size(stream, send_buffer::SMALL);
     if let Some(timeout) = send_timeout {
         let millis = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);
         let _ = sockopt::set_tcp_user_timeout(stream, millis);
@@ -231,7 +229,7 @@ impl Connection {
         key: Option<PublicKey>,
     ) -> Result<(), ConnectionError>
     where
-        S: AsyncRead + AsyncWrite + Unpin + Send,
+        S: Socket + AsyncRead + Send,
     {
         let mut timeout = self.server.settings.header_timeout;
         if self.slot.is_trusted() {
@@ -248,7 +246,9 @@ impl Connection {
         let service = service_fn(move |request: Request<Incoming>| {
             RequestGuard::new(Arc::clone(&connection)).respond(request, key)
         });
-        let stream = TokioIo::new(TrackedStream { stream, connection: Arc::clone(self), timer });
+        let connection = Arc::clone(self);
+        let buffer = SendBuffer::new();
+        let stream = TokioIo::new(TrackedStream { stream, connection, timer, buffer });
         let mut served = pin!(builder.serve_connection(stream, service));
 
         let stop = self.server.tasks.token();
@@ -351,6 +351,24 @@ struct TrackedStream<S> {
     stream: S,
     connection: Arc<Connection>,
     timer: HeaderTimer,
+    buffer: SendBuffer,
+}
+
+/// A TCP connection, with or without TLS.
+trait Socket: AsyncWrite + Unpin {
+    fn tcp(&self) -> &TcpStream;
+}
+
+impl Socket for &mut TcpStream {
+    fn tcp(&self) -> &TcpStream {
+        self
+    }
+}
+
+impl Socket for TlsStream<&mut TcpStream> {
+    fn tcp(&self) -> &TcpStream {
+        self.get_ref().0
+    }
 }
 
 impl<S: AsyncRead + Unpin> AsyncRead for TrackedStream<S> {
@@ -371,21 +389,24 @@ impl<S: AsyncRead + Unpin> AsyncRead for TrackedStream<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for TrackedStream<S> {
+impl<S: Socket> AsyncWrite for TrackedStream<S> {
     fn poll_write(
-        mut self: Pin<&mut Self>,
+        self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         buffer: &[u8],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(cx, buffer)
+        self.poll_write_vectored(cx, &[IoSlice::new(buffer)])
     }
 
     fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
+        self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         buffers: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write_vectored(cx, buffers)
+        let Self { stream, buffer, .. } = self.get_mut();
+        let written = ready!(Pin::new(&mut *stream).poll_write_vectored(cx, buffers))?;
+        buffer.record_write(stream.tcp(), written);
+        Poll::Ready(Ok(written))
     }
 
     fn is_write_vectored(&self) -> bool {
