@@ -6,6 +6,7 @@ use std::process::Command;
 
 use crate::{Declined, HashKind, IndexCache, NewPack, ObjectStore, Push, Update, accept};
 
+mod ancestry;
 mod merges;
 mod new_files;
 mod objects;

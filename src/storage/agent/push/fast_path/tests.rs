@@ -151,19 +151,18 @@ async fn checker_decides_the_ancestry_of_a_push_that_git_received() {
 }
 
 #[tokio::test]
-async fn git_decides_the_ancestry_of_a_long_history() {
+async fn git_decides_the_ancestry_of_a_tag() {
     let fixture = Fixture::new(Sha1).await;
     let main = &fixture.main;
-    let commit = "commit refs/heads/long\ncommitter a <a@b> 1 +0000\ndata 0\n";
-    let history = format!("{commit}from {main}\n{}", commit.repeat(1_100));
-    fixture.origin.git(&["fast-import", "--quiet"], history.as_bytes());
-    let new = fixture.origin.git(&["rev-parse", "refs/heads/long"], b"");
+    let commit = fixture.origin.commit("three", Some(main));
+    fixture.origin.git(&["tag", "-m", "release", "release", &commit], b"");
+    let new = fixture.origin.git(&["rev-parse", "release"], b"");
     let side = fixture.origin.commit("side", Some(main));
     let replica = fixture.fileserver.path();
     git(&replica, &["index-pack", "--stdin", "--fix-thin"], &fixture.pack(&side, main));
 
     let command = RefCommand {
-        name: RefName(b"refs/heads/long".to_vec()),
+        name: RefName(b"refs/tags/release".to_vec()),
         old: None,
         new: Some(RefTarget::Object(new.clone())),
     };
