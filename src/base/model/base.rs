@@ -66,7 +66,7 @@ pub struct BaseSpec {
     /// The repository that the base was first built from. It keeps unrelated repositories with
     /// equal histories from sharing.
     pub family: RepositoryId,
-    /// Commit IDs, sorted and unique.
+    /// Object IDs, sorted and unique. Only the base that was a main pack has other than commits.
     pub tips: Vec<String>,
 }
 

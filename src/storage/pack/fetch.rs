@@ -13,6 +13,7 @@ mod reach;
 mod reach_cache;
 mod recode;
 mod stream;
+mod whole_pack;
 mod window;
 
 use std::num::NonZero;
@@ -24,6 +25,7 @@ use serde::{Deserialize, Serialize};
 pub use reach_cache::ReachCache;
 pub use recode::{Recipe, recode};
 pub use stream::PackStream;
+pub use whole_pack::{WholePack, find_whole_pack};
 pub use window::{Medium, StreamError};
 
 use crate::Declined;

@@ -28,6 +28,7 @@ use trued_model::{ByteSize, Millis};
 
 use crate::engine::transaction::{Tx, retry_conflicts};
 use crate::engine::values::Ids;
+use crate::pack_stats;
 use crate::repository_lock::lock;
 use crate::{Database, Result, webhook_events};
 
@@ -381,41 +382,9 @@ async fn try_commit(
     if !close(&mut tx, push, ClosedState::Committed, None).await? {
         return Ok(false);
     }
-    if !sizes.pack_stats.is_empty() {
-        record_pack_stats(&mut tx, push.repository, sizes).await?;
-    }
+    pack_stats::record(&mut tx, push.repository, &sizes.pack_stats, sizes.largest).await?;
     tx.commit().await?;
     Ok(true)
-}
-
-/// Stores the reported pack statistics. This rewrites the rows' index entries anyway, so their
-/// sizes are brought up to date too.
-async fn record_pack_stats(
-    tx: &mut Tx,
-    repository: RepositoryId,
-    sizes: &ReplicaSizes,
-) -> Result<()> {
-    let sql = r"/* pushes::record_pack_stats */
-        UPDATE replicas
-           SET packs = CAST(t.value->1->>'packs' AS BIGINT),
-               loose = CAST(t.value->1->>'loose' AS BIGINT),
-               indexed = CAST(t.value->1->>'indexed' AS BOOLEAN),
-               unpacked_bytes = CAST(t.value->1->>'unpacked_bytes' AS BIGINT),
-               old_packs = CAST(t.value->1->>'old_packs' AS BIGINT),
-               base_id = t.value->1->'base'->>'id',
-               shared_bytes = COALESCE(CAST(t.value->1->'base'->>'bytes' AS BIGINT), 0),
-               bytes = CASE WHEN CAST($3 AS BIGINT) > 0 THEN $3 ELSE bytes END
-          FROM {sqlite: json_each($2) t}
-               {postgres: jsonb_array_elements($2) t (value)}
-         WHERE replicas.repository_id = $1
-           AND replicas.fileserver_id = CAST(t.value->>0 AS BIGINT)";
-    tx.query(sql)
-        .bind(repository)
-        .bind(Json(&sizes.pack_stats))
-        .bind(sizes.largest)
-        .execute()
-        .await?;
-    Ok(())
 }
 
 /// Aborts a push that no replica was instructed to commit, leaving the version unchanged.

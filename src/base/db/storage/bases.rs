@@ -5,34 +5,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use sqlx::types::Json;
-use trued_model::base::{BaseId, SharedBase};
-use trued_model::id::{FileserverId, RepositoryId};
+use trued_model::base::BaseId;
+use trued_model::id::FileserverId;
 
-use crate::engine::transaction::Tx;
 use crate::engine::values::Strings;
 use crate::{Database, Result};
-
-/// Records the bases that the replicas of a new repository link. The caller has inserted them.
-pub(crate) async fn record(
-    tx: &mut Tx,
-    repository: RepositoryId,
-    bases: &[(FileserverId, SharedBase)],
-) -> Result<()> {
-    if bases.is_empty() {
-        return Ok(());
-    }
-    let sql = r"/* bases::record */
-        UPDATE replicas
-           SET base_id = t.value->1->>'id',
-               shared_bytes = CAST(t.value->1->>'bytes' AS BIGINT)
-          FROM {sqlite: json_each($2) t}
-               {postgres: jsonb_array_elements($2) t (value)}
-         WHERE replicas.repository_id = $1
-           AND replicas.fileserver_id = CAST(t.value->>0 AS BIGINT)";
-    tx.query(sql).bind(repository).bind(Json(bases)).execute().await?;
-    Ok(())
-}
 
 /// Returns the fileservers that store each base, or to which a live attempt is copying it.
 pub async fn holders(

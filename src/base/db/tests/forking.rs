@@ -8,6 +8,7 @@ use trued_model::fleet::ObjectFormat;
 use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::labels::Labels;
 use trued_model::placement::NewRepository;
+use trued_model::wire::PackStats;
 use trued_model::write_gate::{Create, LfsWrite, Purge, Remove};
 
 use super::{execute, fileservers, on_each_engine, query_i64, repository, test_checksum};
@@ -62,7 +63,11 @@ impl Parent {
         let replica = |&fileserver: &FileserverId| ForkReplica {
             fileserver,
             bytes: ByteSize::new(100),
-            shared: Some(shared),
+            pack_stats: Some(PackStats {
+                indexed: true,
+                base: Some(shared),
+                ..PackStats::default()
+            }),
             base: Some(base.clone()),
         };
         let replicas: Vec<_> = self.on.iter().map(replica).collect();
@@ -102,6 +107,12 @@ async fn offered(db: &Database, source: RepositoryId, branch: &str) -> Option<Ba
 }
 
 on_each_engine! {
+    async fn a_new_fork_is_known_to_be_indexed(db) {
+        let id = Parent::new(db).await.fork(db, "fork", "a").await;
+        let sql = "SELECT count(*) FROM replicas WHERE repository_id = $1 AND indexed";
+        assert_eq!(db.read(sql).bind(id).scalar::<i64>().await.unwrap(), 3);
+    }
+
     async fn fork_raises_repository_changed(db) {
         let parent = Parent::new(db).await;
         let id = parent.begin(db, "fork").await.unwrap();

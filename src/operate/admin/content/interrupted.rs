@@ -169,7 +169,12 @@ impl Leftovers {
             for (on, stored) in &self.replicas {
                 if on.intent == Intent::Serve && stored.checksum == Some(checksum) {
                     let bytes = stored.bytes;
-                    same.push(ForkReplica { fileserver: on.id, bytes, shared: None, base: None });
+                    same.push(ForkReplica {
+                        fileserver: on.id,
+                        bytes,
+                        pack_stats: None,
+                        base: None,
+                    });
                 }
             }
             (same.len() >= quorum(replication_factor) as usize).then_some((checksum, same))

@@ -1,13 +1,14 @@
 //! Writes commit-graphs with changed-path filters, which let history by path skip most commits.
 
 use std::ffi::OsString;
+use std::path::Path;
 use std::pin::pin;
 use std::time::Duration;
 
 use trued_model::wire::{RpcError, RpcErrorCode};
 
 use crate::disk;
-use crate::replica::git::GitContext;
+use crate::replica::git::{GitContext, exit_error};
 
 /// Limits the work of one write. Git keeps the old filters, so later repacks add the rest.
 const MAX_NEW_FILTERS: u32 = 50_000;
@@ -37,6 +38,19 @@ pub(super) async fn write(
     let lock = context.repository.join("objects/info/commit-graph.lock");
     disk::blocking(move || disk::remove_files(&[lock])).await?;
     context.run_checked(arguments(0), b"", code).await
+}
+
+/// Like [`write`], but only copies the filters that the graph in another object directory has. Git
+/// trusts that graph, so the caller must have verified it.
+pub(super) async fn write_from(
+    context: GitContext<'_>,
+    objects: &Path,
+    code: RpcErrorCode,
+) -> Result<(), RpcError> {
+    let command = context.git.command(Some(context.repository), arguments(0));
+    let command = command.env("GIT_ALTERNATE_OBJECT_DIRECTORIES", objects.into());
+    let output = context.run_command(command, b"", 0).await?;
+    if output.ok() { Ok(()) } else { Err(exit_error(code, &output)) }
 }
 
 fn arguments(max_new_filters: u32) -> Vec<OsString> {

@@ -1,10 +1,12 @@
 //! Creates a replica from another one on the same disk, with exactly the objects that its refs
 //! reach: a base, and a top-up with the rest.
 //!
-//! The first fork to need either builds it in its own staging directory, and the cache adopts the
-//! files. Later forks only verify and link them and write their refs, without running git.
+//! The first fork to need either links the source's main pack or builds a pack, in its own staging
+//! directory, and the cache adopts the files. Later forks only verify and link them and write their
+//! refs, without running git.
 
 mod choice;
+mod main_pack;
 pub(super) mod salvaged;
 mod source;
 
@@ -197,25 +199,45 @@ impl Forker<'_> {
         };
         let spec = self.choose_base(request.base.as_ref(), trunk).await?;
         let base = self.add_base(request.identity.repository, &spec).await?;
-        if spec.tips == self.tips { Ok(PeeledTags::new()) } else { self.add_top_up(&base).await }
+        // Unlike the tips of another base, those of the trunk cannot be tags.
+        if spec.tips == self.tips && spec.tips == trunk.tips {
+            return Ok(PeeledTags::new());
+        }
+        self.add_top_up(&base).await
     }
 
-    /// Runs git only if the answer is neither obvious nor known from a fork with the same tips.
+    /// Prefers a base that needs no building: the cached `earlier` one, or else the main pack.
     async fn choose_base(
         &self,
         earlier: Option<&BaseSpec>,
         trunk: &BaseSpec,
     ) -> Result<BaseSpec, RpcError> {
-        if let Some(spec) = earlier {
-            let top_up = TopUp::new(spec.id(self.format), self.tips);
-            let is_cached = move |cache: &BaseCache, _: &Path| cache.has_top_up(top_up);
-            if spec.tips == self.tips || with_cache(self.store, self.staged, is_cached).await? {
+        let mut fitting = None;
+        if let Some(spec) = earlier
+            && self.fits(spec, trunk).await?
+        {
+            let id = spec.id(self.format);
+            if with_cache(self.store, self.staged, move |cache, _| cache.has_base(id)).await? {
                 return Ok(spec.clone());
             }
-        } else if trunk.tips == self.tips {
-            return Ok(trunk.clone());
+            fitting = Some(spec);
         }
-        self.source.choose_base(earlier, trunk, self.tips).await
+        if let Some(pack) = self.source.find_main_pack(self.tips, self.format).await {
+            return Ok(BaseSpec { family: trunk.family, tips: pack.tips });
+        }
+        match fitting.or_else(|| (trunk.tips == self.tips).then_some(trunk)) {
+            Some(spec) => Ok(spec.clone()),
+            None => self.source.new_base(trunk, self.tips).await,
+        }
+    }
+
+    /// Runs git only if the answer is neither obvious nor known from a fork with the same tips.
+    async fn fits(&self, earlier: &BaseSpec, trunk: &BaseSpec) -> Result<bool, RpcError> {
+        let top_up = TopUp::new(earlier.id(self.format), self.tips);
+        let is_cached = move |cache: &BaseCache, _: &Path| cache.has_top_up(top_up);
+        Ok(earlier.tips == self.tips
+            || with_cache(self.store, self.staged, is_cached).await?
+            || self.source.fits(earlier, trunk, self.tips).await?)
     }
 
     async fn add_base(
@@ -238,8 +260,12 @@ impl Forker<'_> {
             return Ok(base);
         }
 
-        self.reservations.push(self.store.reserve(self.source_bytes)?);
-        let pack = self.source.pack_base(spec).await?;
+        let pack = if let Some(pack) = self.source.link_main_pack(spec, format).await? {
+            pack
+        } else {
+            self.reservations.push(self.store.reserve(self.source_bytes)?);
+            self.source.pack_base(spec).await?
+        };
         let spec = spec.clone();
         with_cache(self.store, self.staged, move |cache, staged| {
             let base = base::mark(staged, &pack, &spec, format)?;

@@ -12,6 +12,7 @@ mod entry;
 
 use std::fs::{self, File};
 use std::io::{self, Read as _};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
@@ -30,6 +31,12 @@ pub(crate) const COMMIT_GRAPH: &str = "objects/info/commit-graph";
 const EXTENSIONS: [&str; 5] = ["keep", "pack", "rev", "bitmap", "idx"];
 /// Exceeds the size of a `.keep` file with the most tips.
 const MAX_KEEP_BYTES: u64 = 128 * 1024;
+
+/// The git command that lists the commits and tags which only the tips of a base reach, from input
+/// of the form of [`range`](super::git::range). Skewed commit dates can make git list a commit that
+/// is reachable, but never the reverse.
+pub(crate) const LIST_UNREACHED: [&str; 5] =
+    ["rev-list", "--objects", "--no-object-names", "--filter=tree:0", "--stdin"];
 
 /// The base of a replica.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -77,6 +84,26 @@ fn find(replica: &Path, formats: &[ObjectFormat]) -> Result<Option<LinkedBase>, 
         }
     }
     Ok(None)
+}
+
+/// Links a pack of the `source` into a staged replica, and returns the links. Returns `None` if
+/// that is impossible, or if the pack has other links already: two entries of the cache that shared
+/// a file would each take the other for a replica, and keep purged objects. Blocks.
+pub(crate) fn link_pack(
+    source: &Path,
+    staged: &Path,
+    pack: &str,
+) -> Result<Option<Vec<PathBuf>>, RpcError> {
+    let extensions = EXTENSIONS.iter().filter(|extension| **extension != "keep");
+    let files: Vec<_> = extensions.map(|extension| pack_file(pack, extension)).collect();
+    if !entry::link_files(source, staged, &files)? {
+        return Ok(None);
+    }
+    if regular_file(&staged.join(pack_file(pack, "pack")))?.is_none_or(|file| file.nlink() != 2) {
+        entry::unlink_files(staged, &files)?;
+        return Ok(None);
+    }
+    Ok(Some(files.iter().map(|file| staged.join(file)).collect()))
 }
 
 /// Makes `pack` the base of a staged replica, without syncing. The caller has verified that the

@@ -133,6 +133,13 @@ pub(crate) fn lines(oids: &[String]) -> String {
     text
 }
 
+/// Formats the revisions that select what `tips` reach and `known` do not.
+pub(crate) fn range(tips: &[String], known: &[String]) -> String {
+    let mut input = lines(tips);
+    input.extend(known.iter().flat_map(|tip| ["^", tip.as_str(), "\n"]));
+    input
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -29,8 +29,8 @@ use trued_git::{ResourceUsage, UsageMeter};
 use trued_model::ByteSize;
 use trued_model::fleet::ObjectFormat;
 use trued_model::wire::push::LfsPointer;
-use trued_pack::fetch::{FetchAnswer, FetchRequest, Recipe};
-use trued_pack::{CommitPair, NewPack, Push, SmallFile, TipChanges};
+use trued_pack::fetch::{FetchAnswer, FetchRequest, Recipe, WholePack};
+use trued_pack::{CommitPair, NewPack, ObjectId, Push, SmallFile, TipChanges};
 
 use message::{Answer, Request, Response, Task};
 
@@ -232,7 +232,7 @@ impl PackChecker {
         }
     }
 
-    /// Waits briefly for the permits to hold during [`Self::plan_fetch`] or [`Self::recode`].
+    /// Waits briefly for the permits to hold during one of the next three calls.
     pub(crate) async fn admit_fetch(
         &self,
         is_over_quota: bool,
@@ -272,6 +272,17 @@ impl PackChecker {
         meter: &UsageMeter,
     ) -> Result<Vec<Bytes>, DeclineReason> {
         self.call_encoded(repository, format, Task::Recode, &recipes, meter)
+    }
+
+    /// Runs [`trued_pack::fetch::find_whole_pack`], and charges it to `meter`.
+    pub(crate) fn find_whole_pack(
+        &self,
+        repository: &Path,
+        format: ObjectFormat,
+        wants: &[ObjectId],
+        meter: &UsageMeter,
+    ) -> Option<WholePack> {
+        self.call_encoded(repository, format, Task::FindWholePack, &wants, meter).ok()?
     }
 
     pub(crate) fn count_decline(&self, reason: DeclineReason) {

@@ -1,9 +1,9 @@
 //! Checks the files that a fork shares with other replicas, once for all of them.
 //!
-//! Shared objects were verified one by one before they were first linked, so a file that still
-//! matches its checksum is intact. A corrupt file is evicted from the base cache, and every replica
-//! that links it is flagged and reported as corrupt until it is rebuilt. That includes a base's
-//! bitmap and commit-graph, which a fork cannot regenerate without ending the sharing.
+//! Only routine scrubs verify the objects of a base one by one, and all other checks compare each
+//! file with its checksum. A corrupt file is evicted from the base cache, and every replica that
+//! links it is flagged and reported as corrupt until it is rebuilt. That includes a base's bitmap
+//! and commit-graph, which a fork cannot regenerate without ending the sharing.
 
 use super::base::{self, LinkedBase};
 use super::inventory::FileIdentity;
@@ -14,10 +14,12 @@ use super::{git_dir, packs};
 use crate::traffic::pace::Pace;
 use crate::{disk, errors};
 use std::collections::BTreeSet;
+use std::fs::Metadata;
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::time::Instant;
 use trued_git::io_error::read_error;
 use trued_model::ByteSize;
@@ -124,6 +126,34 @@ impl SharedFiles {
         as_phase(work, self.check_files(store, Reuse::Untouched, &unlimited, is_index)).await
     }
 
+    /// Runs `is_corrupt` on the base's pack, unless a sibling did within `period`. A main pack was
+    /// linked on the strength of its checksum, which also covers what was damaged before writing.
+    pub(crate) async fn verify_objects(
+        &self,
+        store: &ReplicaStore,
+        period: Duration,
+        work: &OperationContext,
+        is_corrupt: impl Future<Output = Result<bool, RpcError>>,
+    ) -> Result<(), RpcError> {
+        let path = base::pack_file(&self.base.pack, "pack");
+        // A repack may have unlinked the file since it was listed.
+        let Ok(metadata) = tokio::fs::symlink_metadata(self.replica.join(&path)).await else {
+            return Ok(());
+        };
+        let file = SharedFile::new(&path, &metadata);
+        let reads = store.shared_reads.of(file.identity);
+        let mut verified = as_phase(work, async { Ok(reads.verified.lock().await) }).await?;
+        if verified.is_some_and(|started| started.elapsed() < period) {
+            return Ok(());
+        }
+        let started = Instant::now();
+        if store.inventory.is_corrupt(file.identity) || is_corrupt.await? {
+            return Err(self.condemn(store, &file).await);
+        }
+        *verified = Some(started);
+        Ok(())
+    }
+
     async fn check_files(
         &self,
         store: &ReplicaStore,
@@ -139,11 +169,7 @@ impl SharedFiles {
                 Err(error) if error.kind() == ErrorKind::NotFound => continue,
                 Err(error) => return Err(read_error("cannot inspect a shared file", &error)),
             };
-            let file = SharedFile {
-                path,
-                identity: FileIdentity::from(&metadata),
-                changed: [metadata.ctime(), metadata.ctime_nsec()],
-            };
+            let file = SharedFile::new(path, &metadata);
             if store.inventory.is_corrupt(file.identity) {
                 return Err(self.condemn(store, &file).await);
             }
@@ -224,7 +250,7 @@ impl SharedFiles {
         if let Err(error) = recorded.await {
             tracing::warn!(%error, path, "cannot withdraw a corrupt shared file");
         }
-        let message = format!("{path}, which forks share, does not match its checksum");
+        let message = format!("{path}, which forks share, is corrupt");
         RpcError::new(RpcErrorCode::Corrupt, message)
     }
 }
@@ -233,6 +259,12 @@ struct SharedFile<'a> {
     path: &'a Path,
     identity: FileIdentity,
     changed: [i64; 2],
+}
+
+impl<'a> SharedFile<'a> {
+    fn new(path: &'a Path, metadata: &Metadata) -> Self {
+        Self { path, identity: metadata.into(), changed: [metadata.ctime(), metadata.ctime_nsec()] }
+    }
 }
 
 /// Links a cached base into the staged replica of repository `id`, unless the base is absent or

@@ -43,6 +43,10 @@ impl ObjectStore {
         self.packs.iter().map(|pack| pack.index.objects()).sum()
     }
 
+    pub(crate) fn main_objects(&self) -> usize {
+        self.packs[MAIN_PACK].index.objects()
+    }
+
     pub(crate) fn pack_names(&self) -> impl Iterator<Item = Option<&str>> {
         self.packs.iter().map(|pack| pack.path.file_name()?.to_str())
     }

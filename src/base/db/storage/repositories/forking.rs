@@ -12,11 +12,12 @@ use std::time::Duration;
 
 use sqlx::types::Json;
 use trued_model::ByteSize;
-use trued_model::base::{BaseSpec, SharedBase};
+use trued_model::base::BaseSpec;
 use trued_model::checksum::Checksum;
 use trued_model::fleet::Repository;
 use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::placement::NewRepository;
+use trued_model::wire::PackStats;
 use trued_model::write_gate::{Create, Permit};
 
 use super::import::{self, Import, allocate_id, import_not_found};
@@ -25,8 +26,8 @@ use crate::engine::transaction::{Transactional, Tx, retry_conflicts};
 use crate::engine::values::Ids;
 use crate::repository_lock::lock_live;
 use crate::route_leases::RouteChange;
-use crate::storage::{bases, lfs};
-use crate::{Database, DatabaseError, Result};
+use crate::storage::lfs;
+use crate::{Database, DatabaseError, Result, pack_stats};
 
 /// The longest that a fork may take.
 pub const TIMEOUT: Duration = Duration::from_hours(12);
@@ -200,8 +201,8 @@ async fn is_name_available(tx: &mut Tx, name: &str) -> Result<bool> {
 pub struct ForkReplica {
     pub fileserver: FileserverId,
     pub bytes: ByteSize,
-    /// The files that it links.
-    pub shared: Option<SharedBase>,
+    /// `None` if it is unknown how its objects are stored, and which of them it links.
+    pub pack_stats: Option<PackStats>,
     pub base: Option<BaseSpec>,
 }
 
@@ -302,10 +303,9 @@ async fn try_finish(db: &dyn Transactional, fork: &WrittenFork<'_>) -> Result<Fo
 }
 
 async fn record_bases(tx: &mut Tx, plan: &Import, fork: &WrittenFork<'_>) -> Result<()> {
-    let links =
-        fork.replicas.iter().filter_map(|replica| Some((replica.fileserver, replica.shared?)));
-    let links: Vec<_> = links.collect();
-    bases::record(tx, fork.id, &links).await?;
+    let reports =
+        fork.replicas.iter().filter_map(|replica| Some((replica.fileserver, replica.pack_stats?)));
+    pack_stats::record(tx, fork.id, &reports.collect::<Vec<_>>(), ByteSize::ZERO).await?;
 
     let specs = fork.replicas.iter().filter_map(|replica| replica.base.as_ref());
     let specs: BTreeMap<_, _> = specs.map(|spec| (spec.id(plan.object_format), spec)).collect();

@@ -1,4 +1,4 @@
-//! Chooses the base of a fork.
+//! Chooses the base of a fork that cannot link a [main pack](super::main_pack).
 //!
 //! A base is useless to every fork that lacks one of its tips, and topic branches come and go. So a
 //! new base has the *trunk*, which is the source's default branch as far as the fork reaches it,
@@ -12,8 +12,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use trued_model::base::BaseSpec;
 use trued_model::wire::RpcError;
 
-use super::source::{ForkSource, range};
-use crate::replica::git::lines;
+use super::source::ForkSource;
+use crate::replica::base::LIST_UNREACHED;
+use crate::replica::git::{lines, range};
 
 /// An object weighs one, and one more for each this many bytes of its inflated size.
 const BYTES_PER_WEIGHT: u64 = 16 * 1024;
@@ -32,28 +33,24 @@ struct Commit {
 }
 
 impl ForkSource<'_> {
-    /// Returns `earlier` if a fork with these `tips` reaches it and a new base would add little to
-    /// it, or else that new base. The fork reaches every tip of the result.
-    pub(super) async fn choose_base(
+    /// Whether a fork with these `tips` reaches the `earlier` base, and a new one would add little.
+    pub(super) async fn fits(
         &self,
-        earlier: Option<&BaseSpec>,
+        earlier: &BaseSpec,
         trunk: &BaseSpec,
         tips: &[String],
-    ) -> Result<BaseSpec, RpcError> {
+    ) -> Result<bool, RpcError> {
         let heads = self.commits_of(tips).await?;
-        if let Some(earlier) = earlier
-            && self.has_commits(earlier).await?
-            && self.count(&["--max-count=1"], &range(&earlier.tips, &heads)).await? == 0
+        let arguments = [&LIST_UNREACHED[..], &["--max-count=1"]].concat();
+        let revisions = range(&earlier.tips, tips);
+        if !self.has_tips(earlier).await?
+            || !self.git("comparing histories", &arguments, &revisions).await?.is_empty()
         {
-            if self.adds_little(&heads, earlier).await? {
-                return Ok(earlier.clone());
-            }
-            // Many light branches can make a heavy top-up, which a new base would leave as it is.
-            let new = self.new_base(trunk, &heads).await?;
-            let is_enough = self.adds_little(&new.tips, earlier).await?;
-            return Ok(if is_enough { earlier.clone() } else { new });
+            return Ok(false);
         }
-        self.new_base(trunk, &heads).await
+        // Many light branches can make a heavy top-up, which a new base would leave as it is.
+        Ok(self.adds_little(&heads, earlier).await?
+            || self.adds_little(&self.new_base(trunk, tips).await?.tips, earlier).await?)
     }
 
     /// Returns the commits that `tips` name, directly or through tags, in order.
@@ -66,7 +63,13 @@ impl ForkSource<'_> {
         Ok(commits.into_iter().map(str::to_owned).collect())
     }
 
-    async fn new_base(&self, trunk: &BaseSpec, heads: &[String]) -> Result<BaseSpec, RpcError> {
+    /// Returns a base of which a fork with these `refs` reaches every tip.
+    pub(super) async fn new_base(
+        &self,
+        trunk: &BaseSpec,
+        refs: &[String],
+    ) -> Result<BaseSpec, RpcError> {
+        let heads = &self.commits_of(refs).await?;
         let beyond = self.weigh(&[], &range(heads, &trunk.tips)).await?;
         let mut tips = if trunk.tips.iter().all(|tip| heads.binary_search(tip).is_ok()) {
             trunk.tips.clone()

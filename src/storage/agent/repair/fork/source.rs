@@ -20,7 +20,7 @@ use crate::repair::commit_graph::{self, FILTER_TIMEOUT};
 use crate::repair::repack::PACK_SETTINGS;
 use crate::repair::staging::StagingDir;
 use crate::replica::base;
-use crate::replica::git::{GitContext, exit_error, lines};
+use crate::replica::git::{GitContext, exit_error, lines, range};
 use crate::replica::pins::PackPin;
 use crate::replica::store::{OperationContext, ReplicaStore};
 
@@ -29,11 +29,11 @@ const MAX_LINE_BYTES: usize = 128;
 
 /// The replica that a fork takes its objects from.
 pub(super) struct ForkSource<'a> {
-    store: &'a ReplicaStore,
-    work: &'a OperationContext,
-    id: RepositoryId,
-    objects: PathBuf,
-    staged: &'a Path,
+    pub(super) store: &'a ReplicaStore,
+    pub(super) work: &'a OperationContext,
+    pub(super) id: RepositoryId,
+    pub(super) replica: PathBuf,
+    pub(super) staged: &'a Path,
     _pin: Option<PackPin>,
 }
 
@@ -45,8 +45,8 @@ impl<'a> ForkSource<'a> {
         staged: &'a Path,
         work: &'a OperationContext,
     ) -> Self {
-        let objects = store.layout.repository(id).join("objects");
-        Self { store, work, id, objects, staged, _pin: Some(store.pins.read(id).await) }
+        let replica = store.layout.repository(id);
+        Self { store, work, id, replica, staged, _pin: Some(store.pins.read(id).await) }
     }
 
     /// Takes the objects from a staged replica of repository `id`, which nothing repacks.
@@ -57,14 +57,14 @@ impl<'a> ForkSource<'a> {
         staged: &'a Path,
         work: &'a OperationContext,
     ) -> Self {
-        Self { store, work, id, objects: source.path().join("objects"), staged, _pin: None }
+        Self { store, work, id, replica: source.path().to_owned(), staged, _pin: None }
     }
 
-    /// Whether every tip of `spec` is a commit that the source has.
-    pub(super) async fn has_commits(&self, spec: &BaseSpec) -> Result<bool, RpcError> {
-        let arguments = ["cat-file", "--buffer", "--batch-check=%(objecttype)"];
-        let types = self.git("looking up commits", &arguments, &lines(&spec.tips)).await?;
-        Ok(types.lines().filter(|kind| *kind == "commit").count() == spec.tips.len())
+    /// Whether the source has every tip of `spec`.
+    pub(super) async fn has_tips(&self, spec: &BaseSpec) -> Result<bool, RpcError> {
+        let arguments = ["cat-file", "--buffer", "--batch-check=%(objectname)"];
+        let tips = lines(&spec.tips);
+        Ok(self.git("looking up commits", &arguments, &tips).await? == tips)
     }
 
     /// Counts what `rev-list` selects with these options.
@@ -99,19 +99,11 @@ impl<'a> ForkSource<'a> {
     /// Writes a base's pack, bitmap and commit-graph, and returns the pack's name. The staged
     /// replica must have no objects. Its refs are overwritten.
     pub(super) async fn pack_base(&self, spec: &BaseSpec) -> Result<String, RpcError> {
-        if !self.has_commits(spec).await? {
+        if !self.has_tips(spec).await? {
             return Err(self.error("a branch's commit is missing"));
         }
         // Git writes a bitmap only for a pack of all refs.
-        let mut refs = String::new();
-        for tip in &spec.tips {
-            let _ = writeln!(refs, "{tip} refs/heads/{tip}");
-        }
-        let path = self.staged.join("packed-refs");
-        disk::blocking(move || {
-            fs::write(&path, refs).map_err(|error| disk::io_error("cannot write", &path, &error))
-        })
-        .await?;
+        self.write_refs(spec).await?;
         let pack = self.pack(&["--all", "--write-bitmap-index"], "").await?;
         let pack = pack.ok_or_else(|| self.error("git packed no objects"))?;
 
@@ -120,6 +112,19 @@ impl<'a> ForkSource<'a> {
         commit_graph::write(self.context(&on_progress), FILTER_TIMEOUT, RpcErrorCode::SourceFailed)
             .await?;
         Ok(pack)
+    }
+
+    /// Replaces the refs of the staged replica with one for each tip.
+    pub(super) async fn write_refs(&self, spec: &BaseSpec) -> Result<(), RpcError> {
+        let mut refs = String::new();
+        for tip in &spec.tips {
+            let _ = writeln!(refs, "{tip} refs/tags/{tip}");
+        }
+        let path = self.staged.join("packed-refs");
+        disk::blocking(move || {
+            fs::write(&path, refs).map_err(|error| disk::io_error("cannot write", &path, &error))
+        })
+        .await
     }
 
     /// Packs what `tips` reach and `known` do not. Returns `None` if that is nothing.
@@ -179,7 +184,7 @@ impl<'a> ForkSource<'a> {
         input: &str,
         max_output: usize,
     ) -> Result<String, RpcError> {
-        self.run(phase, arguments, input, max_output, Some(self.objects.as_path())).await
+        self.run(phase, arguments, input, max_output, Some(&self.replica.join("objects"))).await
     }
 
     /// Runs git with the fork's own objects only.
@@ -215,7 +220,10 @@ impl<'a> ForkSource<'a> {
         Err(RpcError { code: error.code, ..self.error(&error.message) })
     }
 
-    fn context<'b>(&'b self, on_progress: &'b (dyn Fn(Duration) + Send + Sync)) -> GitContext<'b> {
+    pub(super) fn context<'b>(
+        &'b self,
+        on_progress: &'b (dyn Fn(Duration) + Send + Sync),
+    ) -> GitContext<'b> {
         GitContext {
             git: &self.store.git,
             repository: self.staged,
@@ -236,13 +244,4 @@ impl<'a> ForkSource<'a> {
         let message = format!("cannot fork from the replica of repository {}: {reason}", self.id);
         RpcError::new(RpcErrorCode::SourceFailed, message)
     }
-}
-
-/// Formats the revisions that select what `tips` reach and `known` do not.
-pub(super) fn range(tips: &[String], known: &[String]) -> String {
-    let mut input = lines(tips);
-    for tip in known {
-        let _ = writeln!(input, "^{tip}");
-    }
-    input
 }

@@ -5,11 +5,12 @@
 
 use super::unreached::Unreached;
 use super::{GitContext, ObjectListing, Repacker, derived, disk, expiry, pack_file, top_up};
-use crate::replica::base::LinkedBase;
-use crate::replica::git::{exit_error, lines};
+use crate::replica::base::{LIST_UNREACHED, LinkedBase};
+use crate::replica::git::{exit_error, range};
 use std::fs;
 use std::path::Path;
 use std::sync::Arc;
+use trued_model::base::MAX_TIPS;
 use trued_model::wire::{RpcError, RpcErrorCode};
 use trued_model::{ByteSize, Timestamp};
 
@@ -82,7 +83,7 @@ async fn decide_base<'a>(
     Ok(Decision { kept, top_up: None, unreached_since: Some(unreached.latest()) })
 }
 
-/// Returns up to [`MAX_UNREACHED`] commits of the base that `tips` do not reach, one per line.
+/// Lists the tags and up to [`MAX_UNREACHED`] commits of the base that `tips` do not reach.
 async fn list_unreached(
     repacker: &Repacker<'_>,
     base: &LinkedBase,
@@ -92,14 +93,12 @@ async fn list_unreached(
         return Ok(String::new());
     }
 
-    // Skewed commit dates can make git list a commit that is reachable, but never the reverse.
-    let mut input = lines(&base.spec.tips);
-    input.extend(tips.iter().map(|tip| format!("^{tip}\n")));
+    let input = range(&base.spec.tips, tips);
     let on_progress = repacker.work.cpu_progress("checking the base");
     let context = GitContext { on_progress: Some(&on_progress), ..repacker.context };
     let limit = format!("--max-count={MAX_UNREACHED}");
-    let arguments = ["rev-list", limit.as_str(), "--stdin"];
-    let max_output = (MAX_UNREACHED + 1) * MAX_LINE_BYTES;
+    let arguments = [&LIST_UNREACHED[..], &[limit.as_str()]].concat();
+    let max_output = (MAX_UNREACHED + 2 * MAX_TIPS) * MAX_LINE_BYTES;
     let output = context.output(&arguments, input.as_bytes(), max_output).await?;
     if !output.ok() {
         return Err(exit_error(RpcErrorCode::Corrupt, &output));

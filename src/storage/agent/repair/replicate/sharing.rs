@@ -11,7 +11,7 @@ use super::super::staging::StagingDir;
 use super::{ReplicaTransfer, Transfers, is_resumable};
 use crate::replica::base::{self, LinkedBase};
 use crate::replica::derived;
-use crate::replica::git::{GitContext, lines};
+use crate::replica::git::{GitContext, range};
 use crate::replica::shared_files::link_intact_base;
 use crate::replica::store::shared_reads::Reuse;
 use crate::{disk, errors};
@@ -194,11 +194,10 @@ impl ReplicaTransfer<'_> {
         if base.is_from_source || base_tips.iter().all(|tip| tips.binary_search(tip).is_ok()) {
             return Ok(true);
         }
-        let mut input = lines(base_tips);
-        input.extend(tips.iter().flat_map(|tip| ["^", tip.as_str(), "\n"]));
         let on_progress = self.work.cpu_progress("checking the base");
         let context = GitContext { on_progress: Some(&on_progress), ..self.context() };
-        passes(context, &["rev-list", "--max-count=1", "--stdin"], &input).await
+        let arguments = [&base::LIST_UNREACHED[..], &["--max-count=1"]].concat();
+        passes(context, &arguments, &range(base_tips, &tips)).await
     }
 }
 

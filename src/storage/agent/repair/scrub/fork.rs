@@ -45,10 +45,26 @@ impl ForkScrub<'_> {
         let is_routine = matches!(reuse, Reuse::Period(_));
         let pace = if is_routine { self.work.pace.clone() } else { Pace::default() };
         let check = self.shared.check(self.store, reuse, &pace);
-        match shared_files::as_phase(self.work, check).await {
+        let mut checked = shared_files::as_phase(self.work, check).await;
+        if let (Ok(()), Reuse::Period(period)) = (&checked, reuse) {
+            let is_corrupt = self.is_base_corrupt();
+            checked = self.shared.verify_objects(self.store, period, self.work, is_corrupt).await;
+        }
+        match checked {
             Err(error) if error.code == RpcErrorCode::Corrupt => Ok(Some(error.message)),
             result => result.map(|()| None),
         }
+    }
+
+    /// `index-pack` can fail for lack of memory too, which the full check tells from corruption.
+    async fn is_base_corrupt(&self) -> Result<bool, RpcError> {
+        Ok(!self.pack_passes(&self.shared.base.pack).await?
+            && find_corruption(self.context, self.format, self.work).await?.is_some())
+    }
+
+    async fn pack_passes(&self, pack: &str) -> Result<bool, RpcError> {
+        let path = base::pack_file(pack, "pack");
+        self.passes(vec!["index-pack".into(), "--verify".into(), path.into()], "").await
     }
 
     /// Checks the loose objects, the refs, the fork's own packs, and connectivity down to the base.
@@ -61,9 +77,7 @@ impl ForkScrub<'_> {
             return Ok(false);
         };
         for pack in &objects.packs {
-            let path = base::pack_file(pack, "pack");
-            let arguments = vec!["index-pack".into(), "--verify".into(), path.into()];
-            if !self.shared.has_pack(pack) && !self.passes(arguments, "").await? {
+            if !self.shared.has_pack(pack) && !self.pack_passes(pack).await? {
                 return Ok(false);
             }
         }

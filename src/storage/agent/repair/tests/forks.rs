@@ -15,11 +15,14 @@ use trued_model::fleet::ObjectFormat;
 use trued_model::id::RepositoryId;
 use trued_model::wire::query::RepackQuery;
 use trued_model::wire::{
-    ForkRequest, ForkResponse, PurgeRequest, PurgeTarget, ReplicaIdentity, RpcError, RpcErrorCode,
+    ForkRequest, ForkResponse, PruneRequest, PurgeRequest, PurgeTarget, ReplicaIdentity, RpcError,
+    RpcErrorCode,
 };
 
 use crate::replica::base;
-use crate::testing::fileserver::{ID, Origin, TestFileserver, git, identity, operation_context};
+use crate::testing::fileserver::{
+    ID, Origin, TestFileserver, git, identity, operation_context, try_git,
+};
 use crate::{disk, repair};
 
 /// A fileserver with a parent that is large enough to share. `side` and `later` are children of
@@ -92,6 +95,21 @@ impl Family {
         let refs = bytes::Bytes::from(text);
         let base = earlier.cloned();
         ForkRequest { head, refs, base, ..self.request(number, &self.main, false) }
+    }
+
+    /// Describes a fork with all branches and the tag, and with `hidden` as one more branch.
+    fn everything(&self, number: i64, main: &str) -> ForkRequest {
+        let refs = [
+            ("refs/heads/later", self.later.as_str()),
+            ("refs/heads/main", main),
+            ("refs/heads/secret", &self.hidden),
+            ("refs/heads/side", &self.side),
+            ("refs/tags/v1", &self.tag),
+        ];
+        let list = refs.map(|(name, id)| (name.into(), RefTarget::Object(id.to_owned()))).to_vec();
+        let request = self.request(number, main, false);
+        let refs = RefSnapshot { head: request.head.clone(), list }.to_text().into();
+        ForkRequest { refs, ..request }
     }
 
     /// Adds a commit with one file to the parent.
@@ -186,6 +204,94 @@ async fn a_warm_fork_links_every_object_file_and_runs_no_git() {
         assert!(packed_refs.contains(&format!("^{}", family.main)), "{packed_refs}");
         assert!(family.server.staging_is_empty());
     }
+}
+
+#[tokio::test]
+async fn a_first_fork_links_the_main_pack_if_it_reaches_all_of_it() {
+    for format in [ObjectFormat::Sha1, ObjectFormat::Sha256] {
+        let family = Family::new(format).await;
+        let Family { main, side, later, hidden, tag, .. } = &family;
+        let main_pack = &family.packs(ID.0)[0];
+        // One lacks a commit, and the other only the tag.
+        family.fork(family.request(1, main, true)).await;
+        family.fork(family.branches(2, &[main, side, later, hidden], None)).await;
+        assert_eq!(links(main_pack), 1);
+
+        // The parent's commit-graph knows a commit that the fork does not get.
+        let unshared = family.commit(b"unshared", main);
+        git(&family.path(ID.0), &["update-ref", "refs/hidden/two", &unshared], b"");
+        git(&family.path(ID.0), &["commit-graph", "write", "--reachable", "--changed-paths"], b"");
+        let pushed = family.commit(b"pushed", main);
+        let first = family.fork(family.everything(3, &pushed)).await;
+        assert_eq!(first.base, BaseSpec::new(ID, [side, later, hidden, tag].map(String::clone)));
+        assert!(first.pack_stats.indexed);
+        assert_eq!(links(main_pack), 3);
+        git(&family.path(3), &["commit-graph", "verify"], b"");
+        let graph = fs::read(family.path(3).join(base::COMMIT_GRAPH)).unwrap();
+        let unshared = trued_pack::ObjectId::from_hex(unshared.as_bytes()).unwrap();
+        assert!(graph.windows(format.hex_len() / 2).all(|bytes| bytes != unshared.as_slice()));
+        let packed_refs = fs::read_to_string(family.path(3).join("packed-refs")).unwrap();
+        assert!(packed_refs.contains(&format!("^{main}")), "{packed_refs}");
+
+        let base = first.base.clone();
+        assert_eq!(
+            family.fork(ForkRequest { base, ..family.everything(4, main) }).await.base,
+            first.base
+        );
+        let without_tag = family.branches(5, &[main, side, later, hidden], first.base.as_ref());
+        assert_ne!(family.fork(without_tag).await.base, first.base);
+        assert_eq!(links(main_pack), 4);
+    }
+}
+
+#[tokio::test]
+async fn a_corrupt_main_pack_is_not_linked() {
+    let family = Family::new(ObjectFormat::Sha1).await;
+    flip_bit(&family.packs(ID.0)[0]);
+    let error = family.try_fork(&family.everything(1, &family.main)).await.unwrap_err();
+    assert_eq!(error.code, RpcErrorCode::SourceFailed);
+    assert!(family.server.store.inventory.is_flagged(ID));
+    assert_eq!(family.entries(), 0);
+}
+
+#[tokio::test]
+async fn a_purge_removes_a_tag_from_whichever_relative_has_deleted_it() {
+    for (purged, other) in [(1, ID.0), (ID.0, 1)] {
+        let family = Family::new(ObjectFormat::Sha1).await;
+        family.fork(family.everything(1, &family.main)).await;
+        git(&family.path(purged), &["update-ref", "-d", "refs/tags/v1"], b"");
+        let request = PruneRequest { keep: Some(Vec::new()) };
+        let store = &family.server.store;
+        repair::prune(store, RepositoryId(purged), &request, &operation_context()).await.unwrap();
+        let has_tag = |id| try_git(&family.path(id), &["cat-file", "-e", &family.tag], b"").0;
+        assert_eq!([purged, other].map(has_tag), [Some(1), Some(0)]);
+        git(&family.path(other), &["fsck", "--full"], b"");
+    }
+}
+
+#[tokio::test]
+async fn a_routine_scrub_finds_damage_that_the_checksums_of_a_base_cover() {
+    let family = Family::new(ObjectFormat::Sha1).await;
+    // The CRC of the last object precedes the offsets and the two checksums.
+    let index = family.packs(ID.0)[0].with_extension("idx");
+    let mut bytes = fs::read(&index).unwrap();
+    let objects = (bytes.len() - 8 - 1024 - 40) / 28;
+    bytes.truncate(bytes.len() - 20);
+    let crc = bytes.len() - 20 - 4 * objects - 1;
+    bytes[crc] ^= 1;
+    bytes.extend(<sha1::Sha1 as sha1::Digest>::digest(&bytes));
+    fs::remove_file(&index).unwrap();
+    fs::write(&index, bytes).unwrap();
+    for number in [1, 2] {
+        family.try_fork(&family.everything(number, &family.main)).await.unwrap();
+    }
+
+    let store = &family.server.store;
+    let work = operation_context();
+    let scrub = repair::routine_scrub(store, RepositoryId(1), Duration::from_hours(24), &work);
+    assert!(Box::pin(scrub).await.unwrap().problem.is_some());
+    assert!(store.inventory.is_known_corrupt(RepositoryId(2)));
+    assert_eq!(family.entries(), 0);
 }
 
 #[tokio::test]

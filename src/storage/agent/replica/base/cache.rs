@@ -180,6 +180,10 @@ impl BaseCache {
         self.remove_unused((!is_disk_full).then(|| now - RETENTION))
     }
 
+    pub(crate) fn has_base(&self, id: BaseId) -> Result<bool, RpcError> {
+        Ok(Record::read(&self.layout.base(id))?.is_some())
+    }
+
     pub(crate) fn has_top_up(&self, top_up: TopUp) -> Result<bool, RpcError> {
         Ok(Record::read(&self.top_up_path(top_up))?.is_some())
     }

@@ -20,7 +20,7 @@ const RECORD: &str = "record";
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Record {
     files: Vec<Stamp>,
-    /// Empty for a base, whose tips are commits.
+    /// Empty for a base.
     pub(super) peeled: PeeledTags,
 }
 

@@ -148,6 +148,10 @@ fn perform(
             let mut store = ObjectStore::open(objects, *hash, indexes)?;
             answer_encoded(body, |recipes: Vec<_>| fetch::recode(&mut store, &recipes))
         }
+        Task::FindWholePack => {
+            let mut store = ObjectStore::open(objects, *hash, indexes)?;
+            answer_encoded(body, |wants: Vec<_>| fetch::find_whole_pack(&mut store, &wants, walks))
+        }
     }
 }
 

@@ -55,9 +55,10 @@ pub(super) enum Task {
         staged: Option<PathBuf>,
         pairs: Vec<CommitPair>,
     },
-    /// The bodies of these two and of their answers are in `postcard`'s format.
+    /// The bodies of these three and of their answers are in `postcard`'s format.
     PlanFetch,
     Recode,
+    FindWholePack,
 }
 
 impl Task {
@@ -71,6 +72,7 @@ impl Task {
             Self::Ancestry { .. } => "ancestry",
             Self::PlanFetch => "fetch",
             Self::Recode => "recode",
+            Self::FindWholePack => "fork",
         }
     }
 }

@@ -52,6 +52,8 @@ impl SharedReads {
 #[derive(Debug, Default)]
 pub(crate) struct FileReads {
     pub(crate) last: Mutex<Option<CleanRead>>,
+    /// When a scrub last began to verify the objects of this pack. It holds the lock meanwhile.
+    pub(crate) verified: tokio::sync::Mutex<Option<Instant>>,
     /// Throttled readers take turns among themselves, so that no repair waits for one.
     pub(crate) throttled: tokio::sync::Mutex<()>,
     pub(crate) urgent: tokio::sync::Mutex<()>,

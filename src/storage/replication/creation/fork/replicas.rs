@@ -113,7 +113,7 @@ impl<'a> ForkWriter<'a> {
             ForkReplica {
                 fileserver,
                 bytes,
-                shared: linked.and_then(|response| response.pack_stats.base),
+                pack_stats: linked.map(|response| response.pack_stats),
                 base: linked.and_then(|response| response.base.clone()),
             }
         };
