@@ -5,8 +5,8 @@
 //!
 //! [`accept`], [`merge`] and [`peel`] serve pushes and ref listings. [`connectivity`] walks packs
 //! that are in memory, [`merge_new`] joins them, and [`PackBuilder`] packs new objects. The formats
-//! are described in `gitformat-pack(5)`. [`read_file`] serves reads of small files, and [`fetch`]
-//! clones and fetches.
+//! are described in `gitformat-pack(5)`. [`read_file`] and [`plumbing`] serve the content API,
+//! and [`fetch`] clones and fetches.
 
 use serde::{Deserialize, Serialize};
 
@@ -28,6 +28,7 @@ mod index_cache;
 mod merge;
 mod new_files;
 mod object;
+pub mod plumbing;
 mod reverse_index;
 mod store;
 mod table;

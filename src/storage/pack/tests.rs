@@ -7,9 +7,11 @@ use std::process::Command;
 use crate::{Declined, HashKind, IndexCache, NewPack, ObjectStore, Push, Update, accept};
 
 mod ancestry;
+mod histories;
 mod merges;
 mod new_files;
 mod objects;
+mod plumbing;
 mod pushes;
 
 const HASHES: [HashKind; 2] = [HashKind::Sha1, HashKind::Sha256];

@@ -1,5 +1,5 @@
 //! Runs [`trued_pack`] in a pool of long-lived child processes, so that small pushes, merges, ref
-//! listings, file reads and fetches start no git.
+//! listings, API reads and fetches start no git.
 //!
 //! That code parses untrusted input and maps packs into memory, where a bad sector or a truncated
 //! file raises SIGBUS. A child only reads, so it can be killed at any time. Whenever it gives no
@@ -30,7 +30,7 @@ use trued_model::ByteSize;
 use trued_model::fleet::ObjectFormat;
 use trued_model::wire::push::LfsPointer;
 use trued_pack::fetch::{FetchAnswer, FetchRequest, Recipe, WholePack};
-use trued_pack::{CommitPair, NewPack, ObjectId, Push, SmallFile, TipChanges};
+use trued_pack::{CommitPair, NewPack, ObjectId, Push, SmallFile, TipChanges, plumbing};
 
 use message::{Answer, Request, Response, Task};
 
@@ -202,7 +202,7 @@ impl PackChecker {
         self.metrics.packer_declines.with([reason]).get()
     }
 
-    /// Returns a permit to hold during [`Self::read_file`], if one is free. Does not block.
+    /// Returns a permit to hold during one of the next two calls, if one is free. Does not block.
     pub(crate) fn try_admit_read(&self) -> Option<OwnedSemaphorePermit> {
         let permit = Arc::clone(&self.reads).try_acquire_owned().ok();
         if permit.is_none() {
@@ -230,6 +230,17 @@ impl PackChecker {
             }
             _ => None,
         }
+    }
+
+    /// Runs [`plumbing::run`] if a child is free at once, and charges it to `meter`.
+    pub(crate) fn run_plumbing(
+        &self,
+        repository: &Path,
+        format: ObjectFormat,
+        command: &plumbing::Command,
+        meter: &UsageMeter,
+    ) -> Option<Bytes> {
+        self.call_encoded(repository, format, Task::Plumbing, command, meter).ok()
     }
 
     /// Waits briefly for the permits to hold during one of the next three calls.
@@ -361,7 +372,7 @@ impl PackChecker {
 
     fn take_slot(&self, task: &Task) -> Option<FreeSlot> {
         let mut free = self.free.lock();
-        if !matches!(task, Task::ReadFile { .. }) {
+        if !matches!(task, Task::ReadFile { .. } | Task::Plumbing) {
             self.freed.wait_while_for(&mut free, |free| free.is_empty(), QUEUE_TIMEOUT);
         }
         free.pop().map(FreeSlot)

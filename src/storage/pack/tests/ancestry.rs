@@ -1,28 +1,10 @@
 //! Whether ref updates are fast-forwards.
 
 use std::collections::HashSet;
-use std::fmt::Write as _;
 
 use super::Repository;
+use super::histories::{generate, import, random};
 use crate::{CommitPair, HashKind, are_ancestors};
-
-/// Imports commits, given by their time and the positions of their parents. Returns their IDs.
-fn import(repository: &Repository, commits: &[(usize, Vec<usize>)]) -> Vec<String> {
-    let mut input = String::new();
-    for (mark, (time, parents)) in (1..).zip(commits) {
-        if parents.is_empty() {
-            input.push_str("reset refs/heads/main\n");
-        }
-        let header = format!("mark :{mark}\ncommitter a <a@b> {time} +0000");
-        writeln!(input, "commit refs/heads/main\n{header}\ndata <<END\n{mark}\nEND").unwrap();
-        for (index, parent) in parents.iter().enumerate() {
-            let keyword = if index == 0 { "from" } else { "merge" };
-            writeln!(input, "{keyword} :{}", parent + 1).unwrap();
-        }
-        writeln!(input, "\nget-mark :{mark}").unwrap();
-    }
-    repository.git("fast-import --quiet --force", &input).lines().map(str::to_owned).collect()
-}
 
 fn pair(old: &str, new: &str) -> CommitPair {
     CommitPair { old: old.to_owned(), new: new.to_owned() }
@@ -31,18 +13,8 @@ fn pair(old: &str, new: &str) -> CommitPair {
 #[test]
 fn answers_match_git_whatever_the_dates() {
     for seed in 0..6_usize {
-        let mut state = seed;
-        let mut below = |limit: usize| {
-            state = (state * 1_103_515_245 + 12_345) % (1 << 31);
-            (state >> 8) % limit
-        };
-        let mut commits = Vec::new();
-        for position in 0..300_usize {
-            let time = [position, 1, below(1_000)][seed % 3];
-            let count = if position == 0 || below(50) == 0 { 0 } else { 1 + below(4) / 3 };
-            let parents = (0..count).map(|_| position - 1 - below(position.min(12))).collect();
-            commits.push((time, parents));
-        }
+        let mut below = random(seed);
+        let commits = generate(seed, &mut below);
         let repository = Repository::new(HashKind::Sha1);
         let ids = import(&repository, &commits);
 

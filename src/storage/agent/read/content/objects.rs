@@ -1,4 +1,5 @@
-//! Answers an [`ObjectQuery`] with git, once its ref names are resolved. Small files need no git.
+//! Answers an [`ObjectQuery`] once its ref names are resolved: with git, unless the pack checker
+//! can read the [small file](small_file) or print [the same output](plumbing).
 //!
 //! Git's arguments are only object IDs, paths after `--`, and the values of fixed options. Its
 //! output is parsed as it arrives, so the size of an object or a diff does not determine the
@@ -17,6 +18,7 @@ mod grep;
 mod history;
 mod merge;
 mod new_tree;
+mod plumbing;
 mod process;
 mod raw_diff;
 mod reader;
@@ -138,7 +140,7 @@ async fn dispatch(
     budget: &mut Budget,
     query: &ObjectQuery<Resolved>,
 ) -> Result<Answered, Stop> {
-    let mut reader = ObjectReader::start(context)?;
+    let mut reader = ObjectReader::new(context);
     // The reader keeps the whole limit, because git cannot stream a blob that is a delta.
     let limit = context.git.memory_limit().map(|limit| memory_share(limit, query));
     let git = context.git.clone().with_memory_limit(limit);

@@ -10,6 +10,7 @@ use std::path::Path;
 use std::process::{Child, Command, ExitCode, Stdio};
 use std::time::Duration;
 
+use bytes::Bytes;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -18,7 +19,9 @@ use trued_model::ByteSize;
 use trued_model::humanize::truncate;
 use trued_model::wire::push::LfsPointer;
 use trued_pack::fetch::ReachCache;
-use trued_pack::{Declined, FileFilter, IndexCache, NewPack, ObjectStore, TipChanges, fetch};
+use trued_pack::{
+    Declined, FileFilter, IndexCache, NewPack, ObjectStore, TipChanges, fetch, plumbing,
+};
 
 use super::message::{self, Answer, PackSummary, Request, Response, Task};
 
@@ -147,6 +150,10 @@ fn perform(
         Task::Recode => {
             let mut store = ObjectStore::open(objects, *hash, indexes)?;
             answer_encoded(body, |recipes: Vec<_>| fetch::recode(&mut store, &recipes))
+        }
+        Task::Plumbing => {
+            let store = ObjectStore::open(objects, *hash, indexes)?;
+            answer_encoded(body, |command| plumbing::run(&store, &command).map(Bytes::from))
         }
         Task::FindWholePack => {
             let mut store = ObjectStore::open(objects, *hash, indexes)?;

@@ -55,10 +55,11 @@ pub(super) enum Task {
         staged: Option<PathBuf>,
         pairs: Vec<CommitPair>,
     },
-    /// The bodies of these three and of their answers are in `postcard`'s format.
+    /// The bodies of the rest and of their answers are in `postcard`'s format.
     PlanFetch,
     Recode,
     FindWholePack,
+    Plumbing,
 }
 
 impl Task {
@@ -73,6 +74,7 @@ impl Task {
             Self::PlanFetch => "fetch",
             Self::Recode => "recode",
             Self::FindWholePack => "fork",
+            Self::Plumbing => "query",
         }
     }
 }

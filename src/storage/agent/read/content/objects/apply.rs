@@ -80,7 +80,7 @@ fn refusal(exit: &GitOutput) -> QueryError {
 /// Fails if the replica cannot read a file that the patch changes.
 async fn read_originals(workspace: &Workspace<'_>, base: &str, patch: &[u8]) -> Result<(), Stop> {
     let context = workspace.context();
-    let mut reader = ObjectReader::start(context)?;
+    let mut reader = ObjectReader::new(context);
     let name = Resolved { start: Start::Ref(base.to_owned()), steps: Vec::new() };
     let tree = revisions::tree(context, &mut reader, &name).await?;
     // In reverse, a rename has its old path. A malformed patch gives no output.
@@ -110,7 +110,7 @@ async fn check_index(
 ) -> Result<(Vec<TreeEntry>, Vec<String>), Stop> {
     let options = "diff-index --cached -z --no-renames --ignore-submodules=none --end-of-options";
     let mut git = workspace.start(options, &[base])?;
-    let mut reader = ObjectReader::start(workspace.context())?;
+    let mut reader = ObjectReader::new(workspace.context());
     let mut files = Vec::new();
     let mut old_ids = Vec::new();
     while let Some(change) = raw_diff::next(&mut git).await? {

@@ -42,7 +42,7 @@ pub(super) async fn of_merge(
 
     // A merge ignores an attribute file that is a symlink.
     files.retain(|file| file.mode.is_regular());
-    let mut reader = ObjectReader::start(context)?;
+    let mut reader = ObjectReader::new(context);
     let files = read(&mut reader, budget, &files, Vec::new()).await?;
     reader.finish().await?;
     Ok(Some(files))

@@ -73,7 +73,7 @@ pub(super) async fn check_result(
         return Ok(());
     }
     let old = attributes::list(context, budget, base).await?;
-    let mut checker = Checker { context, reader: ObjectReader::start(context)? };
+    let mut checker = Checker { context, reader: ObjectReader::new(context) };
     let mut after = checker.matcher(budget, &new, &[]).await?;
     let mut head = match head {
         Some(head) => Some(Head::start(&mut checker, budget, head, &new).await?),

@@ -7,15 +7,13 @@ use trued_model::Timestamp;
 use trued_model::wire::content::{
     Answer, Commit, Comparison, HistoryFilter, Identity, Missing, Page, Paged,
 };
+use trued_pack::plumbing::{COMMIT_FORMAT, Command};
 
 use super::budget::{Budget, json_len};
 use super::process::{Process, lossy, unexpected_output};
-use super::{QueryContext, QueryError, Stop, changes, components, page_size, paged};
+use super::{QueryContext, QueryError, Stop, changes, components, page_size, paged, plumbing};
 
-/// Git ends every text at its first NUL, so no field contains one. A newline follows each commit.
-const LIST_COMMITS: &str = "rev-list --no-commit-header --date=raw --encoding=UTF-8 \
-    --format=%H%x00%T%x00%P%x00%an%x00%ae%x00%ad%x00%cn%x00%ce%x00%cd%x00%B%x00";
-
+const LIST_COMMITS: &str = "rev-list --no-commit-header --date=raw --encoding=UTF-8";
 pub(super) const MAX_MESSAGE_BYTES: usize = 64 << 10;
 /// Once the messages of a list have this many bytes of JSON, the others are shortened.
 const MAX_LIST_MESSAGE_BYTES: usize = 2 << 20;
@@ -31,6 +29,14 @@ const MAX_TIME: i64 = 253_402_300_799;
 const MAX_FILTER_TIME: i64 = 4_102_444_799;
 /// Git parses `--skip` as an `int`.
 const MAX_SKIP: usize = 1 << 30;
+
+/// Which commits are listed.
+enum Selection<'a> {
+    /// What `head` reaches and `base` does not.
+    Range { base: Option<&'a str>, head: &'a str },
+    /// What these arguments select.
+    Filtered(Vec<OsString>),
+}
 
 pub(super) async fn commit(
     context: QueryContext<'_>,
@@ -54,7 +60,11 @@ pub(super) async fn log(
     filter: &HistoryFilter,
     page: Page,
 ) -> Result<Paged<Commit>, Stop> {
-    let Some(selection) = select(id, filter) else { return Ok(paged(Vec::new(), page)) };
+    let selection = match select(id, filter) {
+        None => return Ok(paged(Vec::new(), page)),
+        Some(_) if *filter == HistoryFilter::default() => Selection::Range { base: None, head: id },
+        Some(arguments) => Selection::Filtered(arguments),
+    };
     let commits = list(context, budget, page.skip, page_size(page) + 1, selection).await?;
     Ok(paged(commits, page))
 }
@@ -80,9 +90,10 @@ pub(super) async fn compare(
 ) -> Result<Answer, Stop> {
     let ancestor = merge_base(context, base, &head).await?;
     let range = format!("{base}...{head}");
-    let command =
+    let git =
         context.command("rev-list --left-right --count --end-of-options", [range.as_str(), "--"]);
-    let mut counts = Process::start(context, command)?;
+    let command = Command::CountSides { base: base.to_owned(), head: head.clone() };
+    let mut counts = plumbing::start(context, Some(command), git).await?;
     let behind_by: u64 =
         counts.text(b'\t').await?.parse().map_err(|_| unexpected_output("rev-list"))?;
     let ahead_by: usize =
@@ -92,7 +103,7 @@ pub(super) async fn compare(
     // Git lists the newest commit first, and the page counts from the oldest.
     let remaining = ahead_by.saturating_sub(page.skip);
     let count = remaining.min(page_size(page));
-    let selection = vec!["--end-of-options".into(), format!("{base}..{head}").into(), "--".into()];
+    let selection = Selection::Range { base: Some(base), head: &head };
     let mut items = list(context, budget, remaining - count, count, selection).await?;
     items.reverse();
 
@@ -120,8 +131,9 @@ pub(super) async fn merge_base(
     base: &str,
     head: &str,
 ) -> Result<String, Stop> {
-    let command = context.command("merge-base --end-of-options", [base, head]);
-    let mut git = Process::start(context, command)?;
+    let git = context.command("merge-base --end-of-options", [base, head]);
+    let command = Command::MergeBase { base: base.to_owned(), head: head.to_owned() };
+    let mut git = plumbing::start(context, Some(command), git).await?;
     let id = git.next_text(b'\n').await?;
     git.finish_negative().await?;
     id.ok_or(Stop::NotFound(Missing::MergeBase))
@@ -157,7 +169,7 @@ fn select(id: &str, filter: &HistoryFilter) -> Option<Vec<OsString>> {
 }
 
 async fn read(context: QueryContext<'_>, budget: &mut Budget, id: &str) -> Result<Commit, Stop> {
-    let selection = ["--end-of-options", id, "--"].map(OsString::from).to_vec();
+    let selection = Selection::Range { base: None, head: id };
     let mut commits = list(context, budget, 0, 1, selection).await?;
     Ok(commits.pop().ok_or_else(|| unexpected_output("rev-list"))?)
 }
@@ -167,12 +179,26 @@ async fn list(
     budget: &mut Budget,
     skip: usize,
     count: usize,
-    selection: Vec<OsString>,
+    selection: Selection<'_>,
 ) -> Result<Vec<Commit>, Stop> {
-    let range = [format!("--skip={}", skip.min(MAX_SKIP)), format!("--max-count={count}")];
-    let arguments = range.map(OsString::from).into_iter().chain(selection);
-    let mut git = Process::start(context, context.command(LIST_COMMITS, arguments))?;
-
+    let (command, selection) = match selection {
+        Selection::Range { base, head } => {
+            let range = base.map_or_else(|| head.to_owned(), |base| format!("{base}..{head}"));
+            let base = base.map(str::to_owned);
+            let command = Command::ListCommits { base, head: head.to_owned(), skip, count };
+            (Some(command), ["--end-of-options", &range, "--"].map(OsString::from).to_vec())
+        }
+        Selection::Filtered(arguments) => (None, arguments),
+    };
+    // Git ends every text at its first NUL, so no field contains one. A newline follows each commit.
+    let options = [
+        format!("--format={COMMIT_FORMAT}"),
+        format!("--skip={}", skip.min(MAX_SKIP)),
+        format!("--max-count={count}"),
+    ];
+    let arguments = options.map(OsString::from).into_iter().chain(selection);
+    let mut git =
+        plumbing::start(context, command, context.command(LIST_COMMITS, arguments)).await?;
     let mut commits = Vec::new();
     let mut message_room = MAX_LIST_MESSAGE_BYTES;
     while let Some(id) = git.next_text(0).await? {

@@ -23,7 +23,7 @@ pub(super) async fn check(
     let context = workspace.context();
     let base = parent.unwrap_or_else(|| empty_tree(context.format));
 
-    let mut reader = ObjectReader::start(context)?;
+    let mut reader = ObjectReader::new(context);
     let mut changes = raw_diff::between(context, &base, tree)?;
     while let Some(change) = raw_diff::next(&mut changes).await? {
         check_change(&mut reader, &change).await?;

@@ -1,5 +1,6 @@
 //! A git process whose output is read in bounded pieces.
 
+use std::io::Cursor;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -9,10 +10,12 @@ use futures::stream::{self, BoxStream};
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::process::ChildStdout;
 use tokio::time::{Instant, timeout_at};
+use tokio_util::either::Either;
 use tokio_util::sync::CancellationToken;
 use trued_git::{GitCommand, GitOutput, RunningGit, unusable_content};
 use trued_model::humanize::error_chain;
 use trued_model::wire::read::{FailureKind, Frame};
+use trued_runtime::memory::Reservation;
 
 use super::budget::Budget;
 use super::{QueryContext, QueryError};
@@ -27,7 +30,9 @@ const MAX_SHORT_FIELD: usize = 256;
 /// Dropping it terminates git. The end of the output means nothing until [`Self::finish`] succeeds.
 pub(super) struct Process {
     git: Option<RunningGit>,
-    stdout: BufReader<ChildStdout>,
+    stdout: BufReader<Either<ChildStdout, Cursor<Bytes>>>,
+    /// Covers the output of a finished command.
+    _memory: Option<Reservation>,
     /// The name and value of the limit on git's memory.
     memory_limit: Option<String>,
     next_sample: Instant,
@@ -38,14 +43,34 @@ impl Process {
         context: QueryContext<'_>,
         command: GitCommand,
     ) -> Result<Self, QueryError> {
+        Self::spawn(command, context.store.client_memory_limit())
+    }
+
+    pub(super) fn spawn(
+        command: GitCommand,
+        memory_limit: Option<String>,
+    ) -> Result<Self, QueryError> {
         let mut git = command.spawn().map_err(|error| interrupted(error_chain(&error)))?;
         let stdout = git.stdout.take().ok_or_else(|| interrupted("git has no pipes"))?;
         Ok(Self {
             git: Some(git),
-            stdout: BufReader::with_capacity(Frame::FULL_PAYLOAD, stdout),
-            memory_limit: context.store.client_memory_limit(),
+            stdout: BufReader::with_capacity(Frame::FULL_PAYLOAD, Either::Left(stdout)),
+            _memory: None,
+            memory_limit,
             next_sample: Instant::now() + SAMPLE_INTERVAL,
         })
+    }
+
+    /// Stands for a command that has succeeded with this output.
+    pub(super) fn finished(output: Bytes, memory: Option<Reservation>) -> Self {
+        let capacity = output.len().min(Frame::FULL_PAYLOAD);
+        Self {
+            git: None,
+            stdout: BufReader::with_capacity(capacity, Either::Right(Cursor::new(output))),
+            _memory: memory,
+            memory_limit: None,
+            next_sample: Instant::now() + SAMPLE_INTERVAL,
+        }
     }
 
     /// Writes to git, which must be able to take `input` without its output being read.
@@ -181,6 +206,9 @@ impl Process {
     /// Waits for a command that may report a negative result with exit code 1. Git reports some
     /// unreadable objects in the same way, apart from a message, so any error message fails.
     pub(super) async fn finish_negative(&mut self) -> Result<(), QueryError> {
+        if self.git.is_none() {
+            return Ok(());
+        }
         let exit = self.exit().await?;
         self.check_negative(&exit)
     }

@@ -1,4 +1,4 @@
-//! Reads objects by ID through one `git cat-file`.
+//! Reads objects by ID through the pack checker, and once that declines through one `git cat-file`.
 //!
 //! Git's own `COMMIT:PATH` would report a damaged tree as a missing path, so callers walk trees
 //! themselves. After an error, the reader must be dropped.
@@ -8,12 +8,15 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::stream::{self, BoxStream};
+use trued_git::GitCommand;
 use trued_git::tree::{RawEntry, split_entry};
 use trued_model::ByteSize;
 use trued_model::fleet::ObjectFormat;
 pub(super) use trued_model::wire::content::ObjectKind as Kind;
 use trued_model::wire::read::Frame;
+use trued_pack::plumbing::Command;
 
+use super::plumbing::Plumbing;
 use super::process::{Process, lossy, unexpected_output};
 use super::{MAX_PATH_LEN, QueryContext, QueryError, Stop, is_hex};
 
@@ -23,6 +26,8 @@ const MAX_PARSED_BYTES: usize = 256 << 20;
 const MAX_HEADER_BYTES: usize = 128 << 10;
 /// Commands that are sent before reading. Their answers fit in the smallest pipe, of one page.
 const PIPELINE_DEPTH: usize = 32;
+/// Each request to the pack checker opens the packs again, so git is cheaper for more of them.
+const MAX_CHECKER_REQUESTS: usize = 32;
 
 #[derive(Debug)]
 pub(super) struct Object {
@@ -38,15 +43,55 @@ pub(super) struct CommitLinks {
 }
 
 pub(super) struct ObjectReader {
+    /// Has the answer to the last request.
     process: Process,
+    /// Present until git is started.
+    unstarted: Option<Unstarted>,
     format: ObjectFormat,
     parsed_bytes: usize,
 }
 
+struct Unstarted {
+    plumbing: Option<Plumbing>,
+    requests: usize,
+    git: GitCommand,
+    memory_limit: Option<String>,
+}
+
 impl ObjectReader {
-    pub(super) fn start(context: QueryContext<'_>) -> Result<Self, QueryError> {
-        let process = context.start("cat-file --batch-command", &[])?;
-        Ok(Self { process, format: context.format, parsed_bytes: 0 })
+    pub(super) fn new(context: QueryContext<'_>) -> Self {
+        let unstarted = Unstarted {
+            plumbing: Plumbing::new(context),
+            requests: 0,
+            git: context.command("cat-file", ["--batch-command"]),
+            memory_limit: context.store.client_memory_limit(),
+        };
+        Self {
+            process: Process::finished(Bytes::new(), None),
+            unstarted: Some(unstarted),
+            format: context.format,
+            parsed_bytes: 0,
+        }
+    }
+
+    /// Makes a request whose spelling for git is `input`.
+    async fn request(&mut self, command: Command, input: &str) -> Result<(), QueryError> {
+        if let Some(Unstarted { plumbing: Some(plumbing), requests, .. }) = &mut self.unstarted
+            && *requests < MAX_CHECKER_REQUESTS
+            && let Some(answered) = plumbing.run(command).await
+        {
+            *requests += 1;
+            self.process = answered;
+            return Ok(());
+        }
+        if let Some(Unstarted { git, memory_limit, .. }) = self.unstarted.take() {
+            self.process = Process::spawn(git, memory_limit)?;
+        }
+        self.process.write(input.as_bytes()).await
+    }
+
+    async fn request_info(&mut self, ids: &[String]) -> Result<(), QueryError> {
+        self.request(Command::Info(ids.to_vec()), &format!("info {}\n", ids.join("\ninfo "))).await
     }
 
     pub(super) async fn finish(mut self) -> Result<(), QueryError> {
@@ -55,7 +100,7 @@ impl ObjectReader {
 
     /// Looks up an object that need not exist.
     pub(super) async fn find(&mut self, id: &str) -> Result<Object, QueryError> {
-        self.process.write(format!("info {id}\n").as_bytes()).await?;
+        self.request_info(&[id.to_owned()]).await?;
         if let Some(object) = self.next_object().await? {
             return Ok(object);
         }
@@ -66,7 +111,7 @@ impl ObjectReader {
 
     /// Looks up an object that must exist.
     pub(super) async fn info(&mut self, id: &str) -> Result<Object, QueryError> {
-        self.process.write(format!("info {id}\n").as_bytes()).await?;
+        self.request_info(&[id.to_owned()]).await?;
         self.required_object(id).await
     }
 
@@ -74,8 +119,7 @@ impl ObjectReader {
     pub(super) async fn sizes(&mut self, ids: &[String]) -> Result<Vec<ByteSize>, QueryError> {
         let mut sizes = Vec::with_capacity(ids.len());
         for batch in ids.chunks(PIPELINE_DEPTH) {
-            let commands = format!("info {}\n", batch.join("\ninfo "));
-            self.process.write(commands.as_bytes()).await?;
+            self.request_info(batch).await?;
             for id in batch {
                 sizes.push(self.required_object(id).await?.size);
             }
@@ -169,7 +213,7 @@ impl ObjectReader {
 
     /// Requests an object's content and returns its size, which git sends before it reads the rest.
     async fn open(&mut self, id: &str, kind: Kind) -> Result<usize, QueryError> {
-        self.process.write(format!("contents {id}\n").as_bytes()).await?;
+        self.request(Command::Contents(id.to_owned()), &format!("contents {id}\n")).await?;
         let object = self.required_object(id).await?;
         if object.kind != kind {
             return Err(QueryError::damaged(format!("object {id} has the wrong type")));

@@ -2,10 +2,10 @@
 
 use trued_model::ByteSize;
 use trued_model::wire::content::{Answer, FileMode, GitBytes, TreeEntry};
+use trued_pack::plumbing::Command;
 
 use super::budget::Budget;
-use super::process::Process;
-use super::{MAX_PATH_LEN, QueryContext, QueryError};
+use super::{MAX_PATH_LEN, QueryContext, QueryError, plumbing};
 
 const MAX_ENTRIES: usize = 100_000;
 
@@ -16,7 +16,9 @@ pub(super) async fn list(
     recursive: bool,
 ) -> Result<Answer, QueryError> {
     let options = if recursive { "ls-tree -z -l -r -t" } else { "ls-tree -z -l" };
-    let mut git = Process::start(context, context.command(options, ["--end-of-options", &id]))?;
+    let git = context.command(options, ["--end-of-options", &id]);
+    let command = Command::ListTree { id: id.clone(), is_recursive: recursive };
+    let mut git = plumbing::start(context, Some(command), git).await?;
     let mut entries = Vec::new();
     while let Some(header) = git.next_text(b'\t').await? {
         let path = git.field(0, MAX_PATH_LEN).await?;

@@ -125,7 +125,7 @@ pub(super) async fn read_sides(
     budget: &mut Budget,
     conflicts: &mut [Conflict],
 ) -> Result<(), Stop> {
-    let mut reader = ObjectReader::start(context)?;
+    let mut reader = ObjectReader::new(context);
     let mut room = MAX_TOTAL_SIZE;
     for conflict in conflicts {
         for side in &mut conflict.sides {
@@ -176,7 +176,7 @@ pub(super) async fn resolve(
     let context = workspace.context();
     workspace.add(&resolution.objects).await?;
     workspace.read_tree(merged).await?;
-    let mut reader = ObjectReader::start(context)?;
+    let mut reader = ObjectReader::new(context);
     let paths = || resolution.files.iter().map(|file| &file.path);
     let before = files::find_all(&mut reader, merged, paths().collect()).await?;
     let mut input = Vec::new();

@@ -1,0 +1,128 @@
+//! Prints what some of git's plumbing commands would, so that one parser serves for both.
+
+mod history;
+
+use std::io::Write as _;
+
+use gix_hash::ObjectId;
+use gix_object::Kind;
+use serde::{Deserialize, Serialize};
+
+use crate::object::{Mode, parse_id, parse_tree};
+use crate::store::StoreReader;
+use crate::{Declined, MAX_FILE_BYTES, ObjectStore, require};
+use history::History;
+
+const MAX_OUTPUT_BYTES: usize = 4 << 20;
+const TOO_LARGE: Declined = Declined::Limit("the size of an answer");
+/// Bounds the stack.
+const MAX_TREE_DEPTH: usize = 256;
+
+/// The `--format` of [`Command::ListCommits`].
+pub const COMMIT_FORMAT: &str =
+    "%H%x00%T%x00%P%x00%an%x00%ae%x00%ad%x00%cn%x00%ce%x00%cd%x00%B%x00";
+
+/// A git command that succeeds. Objects are named by their hexadecimal IDs.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub enum Command {
+    /// `info` for each object, in `cat-file --batch-command`.
+    Info(Vec<String>),
+    /// `contents` in the same.
+    Contents(String),
+    /// `ls-tree -z -l`, with `-r -t` if it is recursive.
+    ListTree { id: String, is_recursive: bool },
+    /// `rev-list --no-commit-header --date=raw --encoding=UTF-8 --skip --max-count [BASE..]HEAD`.
+    ListCommits { base: Option<String>, head: String, skip: usize, count: usize },
+    /// `rev-list --left-right --count BASE...HEAD`.
+    CountSides { base: String, head: String },
+    /// `merge-base BASE HEAD`.
+    MergeBase { base: String, head: String },
+}
+
+/// Returns the command's output.
+pub fn run(store: &ObjectStore, command: &Command) -> Result<Vec<u8>, Declined> {
+    let reader = &mut StoreReader::new(store);
+    let hash = reader.hash;
+    let parse = |hex: &String| parse_id(hex.as_bytes(), hash);
+    let mut out = Vec::new();
+    match command {
+        Command::Info(ids) => {
+            for id in ids {
+                let id = parse(id)?;
+                writeln!(out, "{id} {} {}", reader.kind(id)?, reader.size(id)?)?;
+            }
+        }
+        Command::Contents(id) => {
+            let id = parse(id)?;
+            if reader.size(id)? > MAX_FILE_BYTES as u64 {
+                return Err(Declined::Limit("file size"));
+            }
+            let object = reader.read(id)?;
+            writeln!(out, "{id} {} {}", object.kind, object.data.len())?;
+            out.extend_from_slice(&object.data);
+            out.push(b'\n');
+        }
+        Command::ListTree { id, is_recursive } => {
+            let depth = is_recursive.then_some(0);
+            list_tree(reader, parse(id)?, b"", depth, &mut out)?;
+        }
+        Command::ListCommits { base, head, skip, count } => {
+            let base = base.as_ref().map(parse).transpose()?;
+            let mut history = History::new(reader);
+            let ids = history.newest_first(base, parse(head)?, skip.saturating_add(*count))?;
+            for id in ids.into_iter().skip(*skip) {
+                history.print(id, &mut out)?;
+                if out.len() > MAX_OUTPUT_BYTES {
+                    return Err(TOO_LARGE);
+                }
+            }
+        }
+        Command::CountSides { base, head } => {
+            let sides = History::new(reader).compare(parse(base)?, parse(head)?)?;
+            writeln!(out, "{}\t{}", sides.behind, sides.ahead.len())?;
+        }
+        Command::MergeBase { base, head } => {
+            let sides = History::new(reader).compare(parse(base)?, parse(head)?)?;
+            let [id] = sides.merge_bases[..] else {
+                return Err(Declined::Unsupported("choose a merge base"));
+            };
+            writeln!(out, "{id}")?;
+        }
+    }
+    Ok(out)
+}
+
+/// `depth` is `None` unless subtrees are listed too.
+fn list_tree(
+    reader: &mut StoreReader<'_>,
+    id: ObjectId,
+    prefix: &[u8],
+    depth: Option<usize>,
+    out: &mut Vec<u8>,
+) -> Result<(), Declined> {
+    if depth == Some(MAX_TREE_DEPTH) {
+        return Err(Declined::Limit("the depth of trees"));
+    }
+    let tree = reader.read(id)?;
+    require(tree.kind == Kind::Tree, "an object of another type")?;
+    for entry in parse_tree(&tree.data, reader.hash)? {
+        let id = entry.id.to_owned();
+        let (mode, kind) = match entry.mode {
+            Mode::File if entry.is_executable => ("100755", Kind::Blob),
+            Mode::File => ("100644", Kind::Blob),
+            Mode::Symlink => ("120000", Kind::Blob),
+            Mode::Directory => ("040000", Kind::Tree),
+            Mode::Submodule => ("160000", Kind::Commit),
+        };
+        let size = if kind == Kind::Blob { reader.size(id)?.to_string() } else { "-".to_owned() };
+        write!(out, "{mode} {kind} {id} {size:>7}\t")?;
+        out.extend([prefix, entry.name, b"\0"].concat());
+        if out.len() > MAX_OUTPUT_BYTES {
+            return Err(TOO_LARGE);
+        }
+        if let Some(depth) = depth.filter(|_| kind == Kind::Tree) {
+            list_tree(reader, id, &[prefix, entry.name, b"/"].concat(), Some(depth + 1), out)?;
+        }
+    }
+    Ok(())
+}
