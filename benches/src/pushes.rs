@@ -4,6 +4,7 @@
 //! commits from the same clients. Clients and servers share the machine's CPUs.
 
 mod delay;
+pub mod jobs;
 mod prepared;
 pub mod reads;
 mod stock;

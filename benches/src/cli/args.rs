@@ -84,6 +84,9 @@ pub enum Benchmark {
     Pushes(PushBenchArgs),
     /// Measure clones and fetches of a repository beside stock git, on real processes.
     Reads(ReadBenchArgs),
+    /// Measure large pushes, imports, forks, scrubs and API reads of a repository beside stock git,
+    /// on real processes. Prints the least efficient first.
+    Jobs(JobBenchArgs),
     /// Measure reads and commits through the content API and the cost of branch rules, on real
     /// processes. Set TMPDIR to choose the disk.
     Content(ContentBenchArgs),
@@ -112,6 +115,16 @@ pub struct ReadBenchArgs {
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=1_000))]
     #[arg(value_name = "N")]
     pub samples: u32,
+    /// The `trued` binary to measure. Default: the one next to `trued-bench`.
+    #[arg(long, value_name = "FILE")]
+    pub trued: Option<PathBuf>,
+}
+
+#[derive(Debug, Args)]
+pub struct JobBenchArgs {
+    /// Git repository to use. It is copied and not modified.
+    #[arg(default_value = ".", value_name = "REPOSITORY")]
+    pub repository: PathBuf,
     /// The `trued` binary to measure. Default: the one next to `trued-bench`.
     #[arg(long, value_name = "FILE")]
     pub trued: Option<PathBuf>,

@@ -1,10 +1,12 @@
 //! Generates synthetic fleets, runs benchmarks and prints their results.
 
 use super::args::{
-    BenchDatabaseArgs, Benchmark, ContentBenchArgs, ForkBenchArgs, LossBenchArgs, PushBenchArgs,
-    ReadBenchArgs, RoutingBenchArgs, SmallRepositoriesArgs, SyntheticFleetArgs,
+    BenchDatabaseArgs, Benchmark, ContentBenchArgs, ForkBenchArgs, JobBenchArgs, LossBenchArgs,
+    PushBenchArgs, ReadBenchArgs, RoutingBenchArgs, SmallRepositoriesArgs, SyntheticFleetArgs,
 };
-use super::tables::{dispatch_table, figure_table, goals_table, loss_table, measurement_table};
+use super::tables::{
+    dispatch_table, figure_table, goals_table, job_table, loss_table, measurement_table,
+};
 use crate::agents::AgentBehaviour;
 use crate::synthetic_fleet::SyntheticFleet;
 use crate::{content, dispatch, forks, goals, herd, loss, pushes, routing, small_repositories};
@@ -59,6 +61,7 @@ pub async fn run(global: &GlobalArgs, benchmark: Benchmark) -> anyhow::Result<Ex
         Benchmark::Routing(args) => measure_routing(global, args).await?,
         Benchmark::Pushes(args) => measure_pushes(global, args).await?,
         Benchmark::Reads(args) => measure_reads(global, args).await?,
+        Benchmark::Jobs(args) => measure_jobs(global, args).await?,
         Benchmark::Content(args) => measure_content(global, args).await?,
         Benchmark::SmallRepositories(args) => measure_small_repositories(global, args).await?,
         Benchmark::Forks(args) => measure_forks(global, args).await?,
@@ -116,6 +119,13 @@ async fn measure_reads(global: &GlobalArgs, args: ReadBenchArgs) -> anyhow::Resu
     output::print_value(global.output, &json!({ "measurements": figures }), || {
         figure_table(&figures)
     })
+}
+
+async fn measure_jobs(global: &GlobalArgs, args: JobBenchArgs) -> anyhow::Result<()> {
+    let program = trued_binary(args.trued)?;
+    warn_if_data_is_in_memory();
+    let jobs = Box::pin(pushes::jobs::measure(&program, &args.repository)).await?;
+    output::print_value(global.output, &json!({ "jobs": jobs }), || job_table(&jobs))
 }
 
 async fn measure_content(global: &GlobalArgs, args: ContentBenchArgs) -> anyhow::Result<()> {

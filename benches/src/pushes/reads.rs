@@ -90,7 +90,7 @@ pub async fn measure(
 }
 
 /// Waits until a goal has given large replicas a commit-graph, which is no cost of a read.
-async fn wait_for_indexes(fleet: &LocalFleet) -> anyhow::Result<()> {
+pub(super) async fn wait_for_indexes(fleet: &LocalFleet) -> anyhow::Result<()> {
     let query = "SELECT 'pending' FROM replica_details WHERE bytes > 64 << 20 AND NOT indexed";
     let started = Instant::now();
     while fleet.cli(["sql", query, "-o", "json"])?.contains("\"pending\"") {

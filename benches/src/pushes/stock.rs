@@ -28,7 +28,7 @@ use wait4::Wait4 as _;
 pub(super) const HIDDEN_REFS: &str = "refs/pull";
 /// The value of `core.fsync` that makes git sync objects and refs before it acknowledges a push.
 pub(super) const FSYNC: &str = "committed,reference";
-const MAX_REQUEST_SIZE: usize = 1 << 20;
+const MAX_REQUEST_SIZE: usize = 2 << 30;
 /// The capacity of a pipe.
 const BLOCK_SIZE: usize = 64 * 1024;
 
@@ -92,6 +92,18 @@ impl StockServer {
         self.serve(name, path)
     }
 
+    /// Creates an empty repository that runs `fsck` on pushes, and returns its URL.
+    pub(super) fn create_checked(&self, name: &str) -> anyhow::Result<String> {
+        let path = self.root.path().join(name);
+        stdout_of(git(self.root.path()).args(["init", "-q", "--bare", name]))?;
+        stdout_of(git(&path).args(["config", "receive.fsckObjects", "true"]))?;
+        // Real histories have these faults, and trued accepts them.
+        for fault in ["badTimezone", "missingTaggerEntry", "zeroPaddedFilemode"] {
+            stdout_of(git(&path).args(["config", &format!("receive.fsck.{fault}"), "ignore"]))?;
+        }
+        Ok(self.serve(name, path)?.1)
+    }
+
     fn serve(&self, name: &str, path: PathBuf) -> anyhow::Result<(PathBuf, String)> {
         let settings = [
             ("uploadpack.allowFilter", "true"),
@@ -107,7 +119,7 @@ impl StockServer {
 }
 
 /// Handles a request with `git http-backend`. Adds its CPU time to `cpu` when it exits. Buffers the
-/// request, which is small, and streams the response.
+/// request, and streams the response.
 async fn run_backend(
     root: &Path,
     cpu: Arc<Mutex<Duration>>,
