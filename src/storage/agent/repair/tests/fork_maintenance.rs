@@ -316,6 +316,9 @@ async fn prune_keeps_the_base_only_while_all_of_it_is_needed() {
         fs::remove_file(link).unwrap();
     }
     fork.prune(Vec::new()).await;
+    assert_eq!(cached(), 1, "the base is the parent's main pack");
+    fs::remove_dir_all(fork.fileserver.store.layout.repository(PARENT)).unwrap();
+    fork.prune(Vec::new()).await;
     assert_eq!(cached(), 0);
 }
 

@@ -63,7 +63,7 @@ impl Process {
 
     /// Stands for a command that has succeeded with this output.
     pub(super) fn finished(output: Bytes, memory: Option<Reservation>) -> Self {
-        let capacity = output.len().min(Frame::FULL_PAYLOAD);
+        let capacity = output.len().clamp(1, Frame::FULL_PAYLOAD);
         Self {
             git: None,
             stdout: BufReader::with_capacity(capacity, Either::Right(Cursor::new(output))),

@@ -68,9 +68,9 @@ async fn pack_checker_reads_only_files_within_the_limit() {
             page: ALL,
         };
         let expected = replica.read_with_git(query.clone()).await;
-        let before = replica.store.git.started();
+        let before = replica.store.pack_checker.completed("file");
         assert_eq!(replica.read(query).await, expected);
-        assert_eq!(replica.store.git.started() > before, size > limit);
+        assert_eq!(replica.store.pack_checker.completed("file") == before, size > limit);
         assert_eq!(replica.memory.used(), 0);
     }
 }

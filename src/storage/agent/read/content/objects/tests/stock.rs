@@ -9,6 +9,27 @@ fn ids(commits: &[Commit]) -> String {
 }
 
 #[tokio::test]
+async fn only_a_diff_starts_git() {
+    let replica = Replica::new(ObjectFormat::Sha1);
+    let name = |revision| replica.name(revision);
+    let grandparent = Resolved { steps: vec![Step::Ancestor(2)], ..name("merged") };
+    for (query, processes) in [
+        (replica.history_query("merged", HistoryFilter::default()), 0),
+        (ObjectQuery::Tree { tree: name("v1"), path: "dir".into(), recursive: true }, 0),
+        (ObjectQuery::Commit { commit: grandparent, files: None }, 0),
+        (ObjectQuery::Tag { tag: name("v1") }, 0),
+        (ObjectQuery::Commit { commit: name("main"), files: Some(ALL) }, 1),
+        (ObjectQuery::Diff { base: Some(name("side")), head: name("main") }, 1),
+        (ObjectQuery::Compare { base: name("conflict"), head: name("merged"), page: ALL }, 1),
+    ] {
+        let expected = replica.read_with_git(query.clone()).await;
+        let before = replica.store.git.started();
+        assert_eq!(replica.read(query.clone()).await, expected);
+        assert_eq!(replica.store.git.started(), before + processes, "{query:?}");
+    }
+}
+
+#[tokio::test]
 #[ignore = "slow"]
 async fn trees_and_files_equal_gits_and_a_file_needs_at_most_one_process() {
     for format in FORMATS {
@@ -39,9 +60,7 @@ async fn trees_and_files_equal_gits_and_a_file_needs_at_most_one_process() {
                 let (answer, data) = replica.read_with_git(query.clone()).await;
                 assert_eq!(replica.store.git.started(), before + 1);
                 assert_eq!(replica.read(query).await, (answer.clone(), data.clone()));
-                let needs_git = revision == "v1"
-                    || matches!(listed.mode, FileMode::Directory | FileMode::Submodule);
-                assert_eq!(replica.store.git.started() > before + 1, needs_git);
+                assert_eq!(replica.store.git.started(), before + 1);
                 match answer {
                     Answer::Directory { id, entries: page, .. } => {
                         assert_eq!(id, listed.id);
