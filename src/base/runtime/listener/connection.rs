@@ -417,6 +417,8 @@ impl<S: Socket> AsyncWrite for TrackedStream<S> {
         ready!(Pin::new(&mut self.stream).poll_flush(cx))?;
         if self.connection.requests.load(Ordering::Relaxed) == 0 {
             self.connection.become_idle();
+            let Self { stream, buffer, .. } = self.get_mut();
+            buffer.reset(stream.tcp());
         }
         Poll::Ready(Ok(()))
     }

@@ -33,7 +33,16 @@ impl SendBuffer {
         Self { since: Instant::now(), written: 0, large: None }
     }
 
+    /// Call this between responses, so that an idle connection does not keep a large buffer.
+    pub(super) fn reset(&mut self, socket: impl AsFd) {
+        self.written = 0;
+        self.large.take_if(|_| set_socket_send_buffer_size(socket, SMALL).is_ok());
+    }
+
     pub(super) fn record_write(&mut self, socket: impl AsFd, bytes: usize) {
+        if self.written == 0 {
+            self.since = Instant::now();
+        }
         self.written += bytes;
         if self.written < LARGE {
             return;
@@ -42,7 +51,6 @@ impl SendBuffer {
             let permit = LARGE_BUFFERS.try_acquire().ok();
             self.large = permit.filter(|_| set_socket_send_buffer_size(socket, LARGE).is_ok());
         }
-        self.since = Instant::now();
         self.written = 0;
     }
 }
@@ -58,7 +66,7 @@ mod tests {
         let (socket, _peer) = UnixStream::pair().unwrap();
         let mut slow = SendBuffer::new();
         for _ in 0..8 {
-            tokio::time::advance(FAST).await;
+            tokio::time::advance(FAST * 2).await;
             slow.record_write(&socket, LARGE / 2);
         }
         assert!(slow.large.is_none());
@@ -68,9 +76,9 @@ mod tests {
             buffer.record_write(&socket, LARGE);
             buffer
         };
-        let buffers: Vec<_> = (0..20).map(fast).collect();
+        let mut buffers: Vec<_> = (0..20).map(fast).collect();
         assert!((1..=16).contains(&buffers.iter().filter(|it| it.large.is_some()).count()));
-        drop(buffers);
+        buffers[0].reset(&socket);
         assert!(fast(0).large.is_some());
     }
 }
