@@ -72,7 +72,8 @@ fn large_family_uses_the_whole_fleet_and_still_shares() {
         let stored: Vec<_> = replicas.iter().filter(|row| row.fileserver_is(number)).collect();
         println!("fs-{number} has {} replicas", stored.len());
         let unshared = stored.iter().filter(|replica| Base::of(&replica.path).is_err());
-        assert_eq!(unshared.count(), 1, "only the parent or the first copy: {stored:#?}");
+        let expected = usize::from(stored.iter().all(|replica| replica.name != "parent"));
+        assert_eq!(unshared.count(), expected, "only the first copy: {stored:#?}");
     }
     for replica in &replicas {
         git(&replica.path, &["fsck", "--connectivity-only"]);

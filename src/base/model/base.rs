@@ -71,11 +71,11 @@ pub struct BaseSpec {
 }
 
 impl BaseSpec {
-    /// Takes the first [`MAX_TIPS`] distinct `commits`. Returns `None` if there are none.
-    pub fn new(family: RepositoryId, commits: impl IntoIterator<Item = String>) -> Option<Self> {
+    /// Takes the first [`MAX_TIPS`] distinct `objects`. Returns `None` if there are none.
+    pub fn new(family: RepositoryId, objects: impl IntoIterator<Item = String>) -> Option<Self> {
         let mut tips = BTreeSet::new();
-        for commit in commits {
-            tips.insert(commit);
+        for object in objects {
+            tips.insert(object);
             if tips.len() == MAX_TIPS {
                 break;
             }

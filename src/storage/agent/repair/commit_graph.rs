@@ -1,7 +1,7 @@
 //! Writes commit-graphs with changed-path filters, which let history by path skip most commits.
 
 use std::ffi::OsString;
-use std::path::Path;
+use std::path::PathBuf;
 use std::pin::pin;
 use std::time::Duration;
 
@@ -44,11 +44,13 @@ pub(super) async fn write(
 /// trusts that graph, so the caller must have verified it.
 pub(super) async fn write_from(
     context: GitContext<'_>,
-    objects: &Path,
+    objects: Option<PathBuf>,
     code: RpcErrorCode,
 ) -> Result<(), RpcError> {
-    let command = context.git.command(Some(context.repository), arguments(0));
-    let command = command.env("GIT_ALTERNATE_OBJECT_DIRECTORIES", objects.into());
+    let mut command = context.git.command(Some(context.repository), arguments(0));
+    if let Some(objects) = objects {
+        command = command.env("GIT_ALTERNATE_OBJECT_DIRECTORIES", objects.into());
+    }
     let output = context.run_command(command, b"", 0).await?;
     if output.ok() { Ok(()) } else { Err(exit_error(code, &output)) }
 }

@@ -206,24 +206,31 @@ impl Forker<'_> {
         self.add_top_up(&base).await
     }
 
-    /// Prefers a base that needs no building: the cached `earlier` one, or else the main pack.
+    /// Prefers a cached base, and then `earlier` to a main pack. Replicas are repacked at different
+    /// times, and each repack of the source would otherwise add a base to some fileservers.
     async fn choose_base(
         &self,
         earlier: Option<&BaseSpec>,
         trunk: &BaseSpec,
     ) -> Result<BaseSpec, RpcError> {
+        let is_cached = |spec: &BaseSpec| {
+            let id = spec.id(self.format);
+            with_cache(self.store, self.staged, move |cache, _| cache.has_base(id))
+        };
         let mut fitting = None;
         if let Some(spec) = earlier
             && self.fits(spec, trunk).await?
         {
-            let id = spec.id(self.format);
-            if with_cache(self.store, self.staged, move |cache, _| cache.has_base(id)).await? {
+            if is_cached(spec).await? {
                 return Ok(spec.clone());
             }
             fitting = Some(spec);
         }
         if let Some(pack) = self.source.find_main_pack(self.tips, self.format).await {
-            return Ok(BaseSpec { family: trunk.family, tips: pack.tips });
+            let spec = BaseSpec { family: trunk.family, tips: pack.tips };
+            if fitting.is_none() || is_cached(&spec).await? {
+                return Ok(spec);
+            }
         }
         match fitting.or_else(|| (trunk.tips == self.tips).then_some(trunk)) {
             Some(spec) => Ok(spec.clone()),

@@ -21,7 +21,7 @@ mod unreached;
 
 use super::commit_graph;
 use crate::replica::base::pack_file;
-use crate::replica::git::{GIT_TIMEOUT, GitContext, exit_error, lines, process_error};
+use crate::replica::git::{GIT_TIMEOUT, GitContext, exit_error, lines, process_error, range};
 use crate::replica::pack_moves::{self, remove_multi_pack_index};
 use crate::replica::packs::{self, ObjectListing};
 use crate::replica::pins::DeletionGuard;
@@ -470,8 +470,7 @@ impl<'a> Repacker<'a> {
 
         let keep_options = kept_packs.iter().map(|stem| format!("--keep-pack={stem}.pack"));
         let arguments = std::iter::once("--revs".to_owned()).chain(keep_options).collect();
-        let mut input = lines(&new);
-        input.extend(known.iter().map(|tip| format!("^{tip}\n")));
+        let input = range(&new, known);
         self.pack_objects(arguments, &input, "packing newly reachable objects", timeout).await?;
         self.install().await?;
         Ok(tips)

@@ -11,7 +11,7 @@ use super::verify;
 use crate::disk;
 use crate::replica::git::{GitContext, exit_error, process_error};
 use crate::replica::objects::verify_files;
-use crate::replica::shared_files::SharedFiles;
+use crate::replica::shared_files::{SharedFiles, diagnose_shared_files};
 use crate::replica::store::shared_reads::Reuse;
 use crate::replica::store::{OperationContext, ReplicaStore};
 use crate::replica::{git_dir, packs};
@@ -99,13 +99,17 @@ async fn check_objects(
         on_progress: None,
     };
     let format = replica.format;
-    let (problem, has_own_indexes) = match SharedFiles::of(store, id, format).await {
+    let shared = SharedFiles::of(store, id, format).await;
+    let (problem, has_own_indexes) = match &shared {
         Some(shared) => {
-            let fork = ForkScrub { store, shared: &shared, context, format, work };
+            let fork = ForkScrub { store, shared, context, format, work };
             (fork.find_corruption(reuse).await?, fork.has_own_indexes().await?)
         }
         None => (find_corruption(context, format, work).await?, true),
     };
+    if problem.is_some() && shared.is_none() {
+        diagnose_shared_files(store, id, work).await;
+    }
     if problem.is_none() && has_own_indexes {
         remove_invalid_indexes(context).await?;
         response.pack_stats.indexed &= packs::has_commit_graph(&replica.path.join("objects"));

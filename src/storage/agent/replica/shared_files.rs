@@ -1,6 +1,6 @@
 //! Checks the files that a fork shares with other replicas, once for all of them.
 //!
-//! Only routine scrubs verify the objects of a base one by one, and all other checks compare each
+//! Only scrubs verify the objects of a base one by one, and all other checks compare each
 //! file with its checksum. A corrupt file is evicted from the base cache, and every replica that
 //! links it is flagged and reported as corrupt until it is rebuilt. That includes a base's bitmap
 //! and commit-graph, which a fork cannot regenerate without ending the sharing.
@@ -309,9 +309,35 @@ pub(crate) async fn as_phase<T>(
 /// the other replicas that link it have been flagged.
 pub(crate) async fn has_corrupt_shared_file(store: &ReplicaStore, id: RepositoryId) -> bool {
     let Ok(replica) = git_dir::open(store, id).await else { return false };
-    let Some(shared) = SharedFiles::of(store, id, replica.format).await else { return false };
+    let Some(shared) = SharedFiles::of(store, id, replica.format).await else {
+        return has_corrupt_main_pack(store, &replica).await;
+    };
     let checked = shared.check(store, Reuse::Untouched, &Pace::default()).await;
     checked.is_err_and(|error| error.code == RpcErrorCode::Corrupt)
+}
+
+/// The same for a parent, whose main pack may be the base of its forks. Their checks, or the next
+/// fork, evict it from the cache.
+async fn has_corrupt_main_pack(store: &ReplicaStore, replica: &git_dir::OpenReplica) -> bool {
+    let path = replica.path.clone();
+    let Ok(objects) = disk::blocking(move || packs::scan(&path)).await else { return false };
+    let mut has_any = false;
+    for pack in &objects.linked {
+        for extension in ["pack", "idx"] {
+            let path = replica.path.join(base::pack_file(pack, extension));
+            if let Ok(metadata) = tokio::fs::symlink_metadata(&path).await
+                && let Ok(false) =
+                    store.checksums.is_intact(&path, replica.format, &Pace::default()).await
+            {
+                let inventory = Arc::clone(&store.inventory);
+                // If this fails, each fork finds the damage by itself.
+                let record = move || Ok(inventory.record_corrupt((&metadata).into()));
+                let _ = disk::blocking(record).await;
+                has_any = true;
+            }
+        }
+    }
+    has_any
 }
 
 /// Like [`has_corrupt_shared_file`], as a phase of an operation.

@@ -4,8 +4,8 @@
 //! new base has the *trunk*, which is the source's default branch as far as the fork reaches it,
 //! and of other refs only the commits that are too heavy for a top-up.
 //!
-//! The choice depends only on the history, never on how a replica has packed it, so that all
-//! replicas of a fork make the same one.
+//! This choice depends only on the history, never on how a replica has packed it, so that all
+//! replicas that must choose make the same one.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -3,6 +3,7 @@
 //! The rule is that of a clone: the fork must reach every object of the pack. One with a hidden ref
 //! or a deleted branch is never linked.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use trued_git::UsageMeter;
@@ -63,29 +64,41 @@ impl ForkSource<'_> {
         let replica = self.replica.clone();
         let staged = self.staged.to_owned();
         let pack = name.clone();
-        let linked = disk::blocking(move || {
-            derived::remove_corrupt_graph(&replica, format)?;
-            base::link_pack(&replica, &staged, &pack)
-        });
+        let linked = disk::blocking(move || base::link_pack(&replica, &staged, &pack));
         let Some(links) = linked.await? else { return Ok(None) };
 
-        let unlimited = Pace::default();
-        for link in &links {
-            let check =
-                async { Ok(self.store.checksums.is_intact(link, format, &unlimited).await) };
-            if !as_phase(self.work, check).await?.is_ok_and(|is_intact| is_intact) {
-                self.store.inventory.flag(self.id);
-                disk::blocking(move || disk::remove_files(&links)).await?;
-                return Ok(None);
-            }
+        if !self.are_intact(&links, format).await? {
+            disk::blocking(move || disk::remove_files(&links)).await?;
+            return Ok(None);
         }
 
         // The source's own graph may list commits that the fork must not know.
         self.write_refs(spec).await?;
+        let replica = self.replica.clone();
+        let indexes = disk::blocking(move || Ok(derived::list_indexes(&replica))).await?;
+        let graphs = indexes.iter().filter(|file| file.path.ends_with("graph"));
+        let graphs: Vec<_> = graphs.map(|file| self.replica.join(&file.path)).collect();
+        let objects = self.are_intact(&graphs, format).await?.then(|| self.replica.join("objects"));
         let on_progress = self.work.cpu_progress("writing the commit-graph");
-        let objects = self.replica.join("objects");
-        commit_graph::write_from(self.context(&on_progress), &objects, RpcErrorCode::SourceFailed)
-            .await?;
+        let context = self.context(&on_progress);
+        commit_graph::write_from(context, objects, RpcErrorCode::SourceFailed).await?;
         Ok(Some(name))
+    }
+
+    /// Flags the source if one of its files does not match its checksum.
+    async fn are_intact(&self, files: &[PathBuf], format: ObjectFormat) -> Result<bool, RpcError> {
+        let unlimited = Pace::default();
+        for file in files {
+            let check =
+                async { Ok(self.store.checksums.is_intact(file, format, &unlimited).await) };
+            match as_phase(self.work, check).await? {
+                Ok(true) => continue,
+                Ok(false) => self.store.inventory.flag(self.id),
+                // A repack may have replaced a graph.
+                Err(_) => {}
+            }
+            return Ok(false);
+        }
+        Ok(true)
     }
 }

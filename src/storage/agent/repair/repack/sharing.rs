@@ -150,7 +150,11 @@ pub(super) async fn unshare(
     disk::blocking(move || {
         shared.iter().try_for_each(|stem| copy_in_place(&path.join(pack_file(stem, "pack"))))?;
         // A later purge of the replica cannot know which base it had.
-        ended.map_or(Ok(()), |id| bases.release(id))
+        let Some(id) = ended else {
+            bases.require_sweep();
+            return Ok(());
+        };
+        bases.release(id)
     })
     .await
 }

@@ -17,7 +17,7 @@ const FILE: &str = "unreached-base.json";
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Unreached {
     base: BaseId,
-    /// A hash of the unreachable commits, or `None` if they are too many to list.
+    /// A hash of the unreachable commits and tags, or `None` if they are too many to list.
     commits: Option<String>,
     /// When a repack first found unreachable commits.
     since: Timestamp,

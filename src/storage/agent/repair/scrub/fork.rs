@@ -5,16 +5,20 @@
 
 use super::{check_peeled_refs, find_corruption, fsck_arguments, run_throttled};
 use crate::disk;
-use crate::replica::git::{GitContext, process_error};
+use crate::replica::git::{GitContext, process_error, range};
 use crate::replica::shared_files::{self, SharedFiles};
 use crate::replica::store::shared_reads::Reuse;
 use crate::replica::store::{OperationContext, ReplicaStore};
 use crate::replica::{base, derived, packs};
 use crate::traffic::pace::Pace;
 use std::ffi::OsString;
+use std::time::Duration;
 use trued_git::GitError;
 use trued_model::fleet::ObjectFormat;
 use trued_model::wire::{RpcError, RpcErrorCode};
+
+/// Forks are often suspected together. The scrub of one serves the others for this long.
+const RECENTLY_VERIFIED: Duration = Duration::from_mins(10);
 
 pub(super) struct ForkScrub<'a> {
     pub(super) store: &'a ReplicaStore,
@@ -46,7 +50,12 @@ impl ForkScrub<'_> {
         let pace = if is_routine { self.work.pace.clone() } else { Pace::default() };
         let check = self.shared.check(self.store, reuse, &pace);
         let mut checked = shared_files::as_phase(self.work, check).await;
-        if let (Ok(()), Reuse::Period(period)) = (&checked, reuse) {
+        if checked.is_ok() {
+            let period = match reuse {
+                Reuse::Period(period) => period,
+                Reuse::Never => Duration::ZERO,
+                _ => RECENTLY_VERIFIED,
+            };
             let is_corrupt = self.is_base_corrupt();
             checked = self.shared.verify_objects(self.store, period, self.work, is_corrupt).await;
         }
@@ -82,8 +91,7 @@ impl ForkScrub<'_> {
             }
         }
 
-        let tips = &self.shared.base.spec.tips;
-        let known: String = tips.iter().flat_map(|tip| ["^", tip.as_str(), "\n"]).collect();
+        let known = range(&[], &self.shared.base.spec.tips);
         let walk = "-c core.commitGraph=false rev-list --objects --quiet --all --stdin";
         self.passes(walk.split(' ').map(OsString::from).collect(), &known).await
     }

@@ -270,7 +270,7 @@ async fn a_purge_removes_a_tag_from_whichever_relative_has_deleted_it() {
 }
 
 #[tokio::test]
-async fn a_routine_scrub_finds_damage_that_the_checksums_of_a_base_cover() {
+async fn a_scrub_finds_damage_that_the_checksums_of_a_base_cover() {
     let family = Family::new(ObjectFormat::Sha1).await;
     // The CRC of the last object precedes the offsets and the two checksums.
     let index = family.packs(ID.0)[0].with_extension("idx");
@@ -288,9 +288,44 @@ async fn a_routine_scrub_finds_damage_that_the_checksums_of_a_base_cover() {
 
     let store = &family.server.store;
     let work = operation_context();
-    let scrub = repair::routine_scrub(store, RepositoryId(1), Duration::from_hours(24), &work);
+    let scrub = repair::scrub(store, RepositoryId(1), &work);
     assert!(Box::pin(scrub).await.unwrap().problem.is_some());
     assert!(store.inventory.is_known_corrupt(RepositoryId(2)));
+    assert_eq!(family.entries(), 0);
+}
+
+#[tokio::test]
+async fn a_scrub_of_the_parent_flags_the_forks_that_link_its_corrupt_pack() {
+    let family = Family::new(ObjectFormat::Sha1).await;
+    family.fork(family.everything(1, &family.main)).await;
+    flip_bit(&family.packs(ID.0)[0]);
+    let store = &family.server.store;
+    let scrubbed = Box::pin(repair::scrub(store, ID, &operation_context())).await.unwrap();
+    assert!(scrubbed.problem.is_some());
+    assert!(store.inventory.is_flagged(RepositoryId(1)));
+}
+
+#[tokio::test]
+async fn a_main_pack_does_not_displace_the_base_that_other_fileservers_have() {
+    let family = Family::new(ObjectFormat::Sha1).await;
+    let base = spec(&family.main);
+    let request = ForkRequest { base: base.clone(), ..family.everything(1, &family.main) };
+    assert_eq!(family.fork(request).await.base, base);
+}
+
+#[tokio::test]
+async fn a_purge_of_a_repacked_parent_removes_the_base_that_was_its_main_pack() {
+    let family = Family::new(ObjectFormat::Sha1).await;
+    let store = &family.server.store;
+    let target = PurgeTarget::Active { reason: "removed".to_owned() };
+    let request = PurgeRequest { target, version: None, keeps_lfs_objects: false };
+    family.fork(family.everything(1, &family.main)).await;
+    repair::purge(store, RepositoryId(1), &request).await.unwrap();
+    assert_eq!(family.entries(), 1);
+
+    family.commit(b"a reason to repack", &family.main);
+    family.server.repack().await;
+    repair::purge(store, ID, &request).await.unwrap();
     assert_eq!(family.entries(), 0);
 }
 

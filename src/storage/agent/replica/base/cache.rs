@@ -1,6 +1,6 @@
 //! The fileserver's cache of bases and top-ups, from which new replicas link them.
 //!
-//! An entry is only ever made of links to the verified files of a replica, and no replica depends
+//! An entry is only ever made of links to the checked files of a replica, and no replica depends
 //! on it, so any entry may be removed at any time. Entries are synced in the staging directory and
 //! renamed in, and they are renamed out before they are deleted: a crash leaves each whole or gone.
 //!
@@ -161,9 +161,14 @@ impl BaseCache {
         let removed = disk::remove_tree(replica)
             .and_then(|()| base.map_or(Ok(()), |base| self.release(base.id)));
         if is_untraceable || removed.is_err() {
-            self.is_sweep_due.store(true, Ordering::SeqCst);
+            self.require_sweep();
         }
         removed
+    }
+
+    /// Call this after unlinking a shared pack whose entry is unknown, such as a main pack.
+    pub(crate) fn require_sweep(&self) {
+        self.is_sweep_due.store(true, Ordering::SeqCst);
     }
 
     /// Runs [`Self::forget_source`] if [`Self::remove_replica`] may have missed an entry.
@@ -171,7 +176,7 @@ impl BaseCache {
         if !self.is_sweep_due.swap(false, Ordering::SeqCst) {
             return Ok(());
         }
-        self.forget_source(id).inspect_err(|_| self.is_sweep_due.store(true, Ordering::SeqCst))
+        self.forget_source(id).inspect_err(|_| self.require_sweep())
     }
 
     /// Removes the entries that no replica has linked for a day, or on a full disk all that no
