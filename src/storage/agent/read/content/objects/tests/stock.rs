@@ -12,9 +12,17 @@ fn ids(commits: &[Commit]) -> String {
 async fn only_a_diff_starts_git() {
     let replica = Replica::new(ObjectFormat::Sha1);
     let name = |revision| replica.name(revision);
+    let filter = HistoryFilter::default();
     let grandparent = Resolved { steps: vec![Step::Ancestor(2)], ..name("merged") };
     for (query, processes) in [
-        (replica.history_query("merged", HistoryFilter::default()), 0),
+        (
+            ObjectQuery::History {
+                commit: name("merged"),
+                filter,
+                page: Page { skip: 1, limit: 30 },
+            },
+            0,
+        ),
         (ObjectQuery::Tree { tree: name("v1"), path: "dir".into(), recursive: true }, 0),
         (ObjectQuery::Commit { commit: grandparent, files: None }, 0),
         (ObjectQuery::Tag { tag: name("v1") }, 0),
