@@ -131,8 +131,10 @@ impl<'a> History<'a> {
             oldest = oldest.min(links.time);
             reaching.extend(links.parents.iter().chain([id]).copied());
         }
+        let wanted: HashSet<_> = wants.iter().collect();
         let is_open = |history: &mut Self, id| {
-            Ok(!reaching.contains(&id) && history.links(id)?.time >= oldest)
+            Ok(!reaching.contains(&id)
+                && (wanted.contains(&id) || history.links(id)?.time >= oldest))
         };
         for id in self.parents_first(wants, is_open)? {
             if self.links(id)?.parents.iter().any(|parent| reaching.contains(parent)) {
