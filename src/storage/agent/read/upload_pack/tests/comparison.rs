@@ -206,7 +206,9 @@ async fn compare(server: &Server, history: &History, totals: &mut Totals) {
     let is_thin = request.flags.contains(&"thin-pack");
     let sent = ours.objects(if is_thin { &client.path } else { &empty.path }, server.format);
     let from_nothing = Request { haves: Vec::new(), is_negotiating: false, ..request.clone() };
-    let reached = ask_git(server, &from_nothing).objects(&empty.path, server.format);
+    let mut reached = ask_git(server, &from_nothing).objects(&empty.path, server.format);
+    // With a filter, git can leave out an object that is wanted by name.
+    reached.extend(request.wants.iter().cloned());
     assert!(sent.is_subset(&reached), "{:?} for {request:?}", &sent - &reached);
 
     let had = client.git(&["cat-file", "--batch-all-objects", "--batch-check=%(objectname)"], b"");
