@@ -8,7 +8,7 @@ use trued_model::wire::PackStats;
 use crate::Result;
 use crate::engine::transaction::Tx;
 
-/// This rewrites the rows' index entries anyway, so it also sets their size, unless `bytes` is zero.
+/// This rewrites the rows' index entries anyway, so it sets their size, unless `bytes` is zero.
 pub(crate) async fn record(
     tx: &mut Tx,
     repository: RepositoryId,

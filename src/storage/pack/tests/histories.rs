@@ -12,7 +12,7 @@ pub(super) fn random(mut state: usize) -> impl FnMut(usize) -> usize {
     }
 }
 
-/// Returns commits for [`import`]. By the seed, their dates rise in steps, are equal, or are random.
+/// Returns commits for [`import`]. By the seed, their dates rise, are equal, or are random.
 pub(super) fn generate(
     seed: usize,
     below: &mut impl FnMut(usize) -> usize,

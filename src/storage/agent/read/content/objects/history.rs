@@ -190,7 +190,7 @@ async fn list(
         }
         Selection::Filtered(arguments) => (None, arguments),
     };
-    // Git ends every text at its first NUL, so no field contains one. A newline follows each commit.
+    // Git ends every text at its first NUL, so no field contains one. A newline ends each commit.
     let options = [
         format!("--format={COMMIT_FORMAT}"),
         format!("--skip={}", skip.min(MAX_SKIP)),
