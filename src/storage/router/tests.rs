@@ -97,12 +97,12 @@ const MISSING_OBJECT_ERROR: &str =
     "0056ERR upload-pack: not our ref 0123456789012345678901234567890123456789";
 
 fn data_frame(data: impl Into<Bytes>) -> Bytes {
-    Frame::Data(data.into()).encode()
+    Frame::Data(data.into()).encode().flatten().collect()
 }
 
 fn git_response(output: impl Into<Bytes>, result: Result<(), FailureKind>) -> Response {
     let exit = Frame::Exit(result.map_err(|kind| GitFailure { kind, reason: "fatal: no".into() }));
-    [data_frame(output).to_vec(), exit.encode().to_vec()].concat().into_response()
+    [data_frame(output).to_vec(), exit.encode().flatten().collect()].concat().into_response()
 }
 
 async fn handle_request(State(agent): State<FakeAgent>, request: Request) -> Response {

@@ -1,11 +1,11 @@
 //! Calls that read a replica: Git smart HTTP, versions and ref lists.
 
+mod frames;
+
 use std::time::Duration;
 
 use futures::stream::{BoxStream, StreamExt as _, TryStreamExt as _};
-use tokio::io::{AsyncRead, AsyncReadExt as _};
 use tokio::time::Instant;
-use tokio_util::io::StreamReader;
 use trued_model::checksum::Checksum;
 use trued_model::client::{CLIENT_HEADER, Client};
 use trued_model::fleet::ObjectFormat;
@@ -18,20 +18,14 @@ use trued_model::wire::push::RefSelection;
 use trued_model::wire::query::ServiceQuery;
 use trued_model::wire::read::{
     CloneFilter, FILTERS_HEADER, FRAMED_HEADER, Frame, HIDE_REFS_HEADER, REFS_HEADER,
-    REPAIR_HEADER, ROUTER_CLOSES_AFTER, ReadService, RefState, VersionResponse,
+    REPAIR_HEADER, ReadService, RefState, VersionResponse,
 };
 use trued_model::wire::route::{Empty, Invocation, Raw};
 use trued_runtime::body::ByteStream;
 
 use super::request::with_timeout;
-use super::response::{
-    MAX_REF_LIST_BYTES, invalid_response, parse_json, read_body, unreachable_error,
-};
+use super::response::{MAX_REF_LIST_BYTES, invalid_response, parse_json, read_body};
 use super::{AgentClient, CallError};
-
-/// How long to wait for the end of the HTTP body after the exit frame, so that the connection can
-/// be reused.
-const BODY_END_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Options of a client's read request, excluding its body.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -98,7 +92,7 @@ impl AgentClient {
 
         let response = request.send_read(&self.read_pool, self.clients.identity(), timeout).await?;
         let body = response.bytes_stream().map_err(std::io::Error::other).boxed();
-        Ok(decode_frames(agent.clone(), StreamReader::new(body)))
+        Ok(frames::decode(agent.clone(), body))
     }
 
     /// Fetches the last version that a replica has committed, within `timeout`.
@@ -163,51 +157,6 @@ impl AgentClient {
             request.header(CLIENT_HEADER, &client.to_header()).send_streaming(timeout).await?;
         Ok(UnreadRefs { agent, response, timeout: timeout.saturating_sub(started.elapsed()) })
     }
-}
-
-/// Splits a response body into frames, up to and including the exit frame.
-fn decode_frames(agent: Endpoint, body: impl AsyncRead + Unpin + Send + 'static) -> Frames {
-    struct Unread<B> {
-        agent: Endpoint,
-        body: B,
-        received: usize,
-    }
-
-    let start = Unread { agent, body, received: 0 };
-    futures::stream::try_unfold(Some(start), |state| async move {
-        let Some(mut unread) = state else { return Ok(None) };
-        let frame = read_frame(&unread.agent, &mut unread.body).await?;
-        if let Frame::Data(data) = &frame {
-            unread.received = unread.received.saturating_add(data.len());
-            return Ok(Some((frame, Some(unread))));
-        }
-        // Reading to the end lets the pool reuse the connection. After a larger response, the
-        // agent waits for the router to close it instead.
-        if unread.received <= ROUTER_CLOSES_AFTER {
-            let _ = tokio::time::timeout(BODY_END_TIMEOUT, unread.body.read_u8()).await;
-        }
-        Ok::<_, CallError>(Some((frame, None)))
-    })
-    .boxed()
-}
-
-async fn read_frame(
-    agent: &Endpoint,
-    body: &mut (impl AsyncRead + Unpin),
-) -> Result<Frame, CallError> {
-    let broken = |error: std::io::Error| unreachable_error(agent, &error);
-    let invalid = || invalid_response(agent, &"invalid response frame");
-    let tag = body.read_u8().await.map_err(broken)?;
-    let length = usize::try_from(body.read_u64().await.map_err(broken)?).ok();
-    let length = length.filter(|length| *length <= Frame::MAX_PAYLOAD).ok_or_else(invalid)?;
-    let mut payload = Vec::with_capacity(length);
-    let mut rest = body.take(length as u64);
-    while payload.len() < length {
-        if rest.read_buf(&mut payload).await.map_err(broken)? == 0 {
-            return Err(broken(std::io::ErrorKind::UnexpectedEof.into()));
-        }
-    }
-    Frame::decode(tag, payload.into()).ok_or_else(invalid)
 }
 
 /// A ref list of which only the size has arrived.

@@ -114,15 +114,29 @@ impl Frame {
     /// framing it fits in 64 KiB: four TLS records, one write and one read.
     pub const FULL_PAYLOAD: usize = (64 << 10) - 64;
 
-    /// Encodes the frame in one piece. Each piece of a body becomes an HTTP chunk, and each chunk
-    /// wakes a task in the router, which costs more than this copy.
-    pub fn encode(self) -> Bytes {
+    /// A longer payload is relayed without copying, and may be split on the way.
+    const LONG_PAYLOAD: usize = 2 * Self::FULL_PAYLOAD;
+
+    /// Encodes the frame. Each piece of a body becomes an HTTP chunk, and each chunk wakes a task
+    /// in the router. That costs more than copying a payload, unless it is a long one.
+    pub fn encode(self) -> impl Iterator<Item = Bytes> {
         let (tag, payload) = match self {
             Self::Data(data) => (b'D', data),
             Self::Exit(result) => (b'X', serde_json::to_vec(&result).unwrap_or_default().into()),
         };
-        let length = (payload.len() as u64).to_be_bytes();
-        [&[tag][..], &length[..], &payload[..]].concat().into()
+        let mut first = [&[tag][..], &(payload.len() as u64).to_be_bytes()].concat();
+        let second = if Self::is_long(tag, payload.len()) {
+            Some(payload)
+        } else {
+            first.extend_from_slice(&payload);
+            None
+        };
+        std::iter::once(first.into()).chain(second)
+    }
+
+    /// Whether a frame that starts so may be passed on in pieces.
+    pub const fn is_long(tag: u8, length: usize) -> bool {
+        tag == b'D' && length > Self::LONG_PAYLOAD
     }
 
     /// Decodes a frame. Returns `None` for an unknown tag or an invalid payload.
@@ -238,7 +252,10 @@ mod tests {
 
     #[test]
     fn frame_is_a_tag_a_length_and_a_payload() {
-        assert_eq!(Frame::Data("NAK".into()).encode(), "D\0\0\0\0\0\0\0\x03NAK");
+        let pieces = |payload: Bytes| Frame::Data(payload).encode().collect::<Vec<_>>();
+        assert_eq!(pieces("NAK".into()), ["D\0\0\0\0\0\0\0\x03NAK"]);
+        let long = Bytes::from(vec![1; 1 << 18]);
+        assert_eq!(pieces(long.clone()), ["D\0\0\0\0\0\x04\0\0".into(), long]);
     }
 
     #[test]

@@ -137,7 +137,7 @@ pub(super) fn framed_body(frames: impl Stream<Item = Frame> + Send + 'static) ->
         let size = if let Frame::Data(data) = &frame { data.len() } else { 0 };
         Some((frame, (frames, sent.saturating_add(size))))
     });
-    frames.map(|frame| Ok(frame.encode())).boxed()
+    frames.flat_map(|frame| stream::iter(frame.encode().map(Ok))).boxed()
 }
 
 /// Builds a body that ends cleanly only if git succeeded or the output ends with a rejection. An
