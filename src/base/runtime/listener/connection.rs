@@ -44,6 +44,8 @@ const TRUSTED_HEADER_TIMEOUT: Duration = Duration::from_mins(1);
 const TLS_SEND_BUFFER: usize = 32 * 1024;
 /// The same for a peer with a trusted key, so that a full frame of a read takes one write.
 const TRUSTED_TLS_SEND_BUFFER: usize = 64 * 1024;
+/// The same beside a large [`SendBuffer`], so that the largest block takes one write.
+const LARGE_TLS_SEND_BUFFER: usize = 272 * 1024;
 /// Memory of a connection in bytes: its task, a request's headers and a small response.
 const CONNECTION_MEMORY: usize = 2 * MAX_HEADER_BYTES;
 /// Further memory of a TLS connection in bytes. A handshake message may have 64 KiB.
@@ -138,12 +140,11 @@ impl Connection {
                 self.serve_requests(stream, None).await
             }
             Transport::MutualTls { config, trusted } => {
-                let mut stream = self.handshake(Arc::clone(config), stream).await?;
+                let stream = self.handshake(Arc::clone(config), stream).await?;
                 let key = peer_key(&stream).map_err(ConnectionError::Handshake)?;
                 let mut trusted = trusted.clone();
                 if trusted.borrow_and_update().contains(&key) {
                     self.trust(key);
-                    stream.get_mut().1.set_buffer_limit(Some(TRUSTED_TLS_SEND_BUFFER));
                 }
                 tokio::select! {
                     biased;
@@ -195,8 +196,7 @@ impl Connection {
         stream: &'a mut TcpStream,
     ) -> Result<TlsStream<&'a mut TcpStream>, ConnectionError> {
         let stop = self.server.tasks.token();
-        let accept = TlsAcceptor::from(config)
-            .accept_with(stream, |session| session.set_buffer_limit(Some(TLS_SEND_BUFFER)));
+        let accept = TlsAcceptor::from(config).accept(stream);
         let result = tokio::select! {
             result = accept => result,
             () = tokio::time::sleep(self.server.settings.header_timeout) => {
@@ -357,6 +357,8 @@ struct TrackedStream<S> {
 /// A TCP connection, with or without TLS.
 trait Socket: AsyncWrite + Unpin {
     fn tcp(&self) -> &TcpStream;
+
+    fn limit_encrypted_bytes(&mut self, _limit: usize) {}
 }
 
 impl Socket for &mut TcpStream {
@@ -368,6 +370,10 @@ impl Socket for &mut TcpStream {
 impl Socket for TlsStream<&mut TcpStream> {
     fn tcp(&self) -> &TcpStream {
         self.get_ref().0
+    }
+
+    fn limit_encrypted_bytes(&mut self, limit: usize) {
+        self.get_mut().1.set_buffer_limit(Some(limit));
     }
 }
 
@@ -403,7 +409,14 @@ impl<S: Socket> AsyncWrite for TrackedStream<S> {
         cx: &mut Context<'_>,
         buffers: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let Self { stream, buffer, .. } = self.get_mut();
+        let Self { stream, buffer, connection, .. } = self.get_mut();
+        stream.limit_encrypted_bytes(if buffer.is_large() {
+            LARGE_TLS_SEND_BUFFER
+        } else if connection.slot.is_trusted() {
+            TRUSTED_TLS_SEND_BUFFER
+        } else {
+            TLS_SEND_BUFFER
+        });
         let written = ready!(Pin::new(&mut *stream).poll_write_vectored(cx, buffers))?;
         buffer.record_write(stream.tcp(), written);
         Poll::Ready(Ok(written))

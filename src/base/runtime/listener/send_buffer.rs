@@ -33,6 +33,10 @@ impl SendBuffer {
         Self { since: Instant::now(), written: 0, large: None }
     }
 
+    pub(super) const fn is_large(&self) -> bool {
+        self.large.is_some()
+    }
+
     /// Call this between responses, so that an idle connection does not keep a large buffer.
     pub(super) fn reset(&mut self, socket: impl AsFd) {
         self.written = 0;
