@@ -48,7 +48,7 @@ use trued_runtime::clock;
 const MAX_PACKS: usize = 2;
 /// Settings of `pack-objects`. Git's defaults use every CPU and unlimited memory per thread. With
 /// these, it compresses less instead of using more than about 1.5 GiB beyond its list of objects.
-pub(super) const PACK_SETTINGS: [(&str, &str); 7] = [
+pub(super) const PACK_SETTINGS: [(&str, &str); 9] = [
     ("pack.threads", "2"),
     ("pack.windowMemory", "256m"),
     ("pack.deltaCacheSize", "128m"),
@@ -57,6 +57,9 @@ pub(super) const PACK_SETTINGS: [(&str, &str); 7] = [
     ("pack.island", "(refs)/heads/"),
     ("pack.island", "(refs)/tags/"),
     ("pack.islandCore", "refs"),
+    // A clone walks from each tip that has no bitmap to a commit that has one.
+    ("pack.preferBitmapTips", "refs/heads/"),
+    ("pack.preferBitmapTips", "refs/tags/"),
 ];
 /// Options of `pack-objects` for a main pack. What a clone needs comes first, and is no delta of an
 /// object that only other refs reach, such as `refs/pull/*`. The packer can then copy it unchanged.
