@@ -15,8 +15,6 @@ use crate::{Declined, fsck, require};
 
 /// Git walks more commits faster, with its commit-graph.
 const MAX_COMMITS: usize = 1_000;
-/// Git looks at five more commits before it believes their dates.
-const EXTRA_COMMITS: usize = 8;
 
 /// Which sides of a comparison reach a commit.
 const BASE: u8 = 1;
@@ -95,8 +93,7 @@ impl<'r, 's> History<'r, 's> {
         Ok(listed)
     }
 
-    /// Declines if it meets a commit that is older than its parent, because the dates tell when the
-    /// remaining history is common.
+    /// Dates only order this walk, so a wrong one cannot change the result.
     pub(super) fn compare(
         &mut self,
         base: ObjectId,
@@ -105,26 +102,23 @@ impl<'r, 's> History<'r, 's> {
         let mut marks = HashMap::<ObjectId, u8>::default();
         let mut queue = BinaryHeap::new();
         let mut met = vec![(base, BASE), (head, HEAD)];
-        let mut child_time = u64::MAX;
-        // The time of the oldest commit that has been queued without being stale.
-        let mut oldest = u64::MAX;
-        let mut extra = EXTRA_COMMITS;
-        while extra > 0 {
+        let mut next_check = 0;
+        for step in 0_usize.. {
             for (id, mark) in met {
-                let time = self.load(id)?.time;
-                require(time <= child_time, "a commit that is older than its parent")?;
                 let known = marks.entry(id).or_default();
                 if *known | mark != *known {
                     *known |= mark;
-                    queue.push((time, id));
-                }
-                if *known & STALE == 0 {
-                    oldest = oldest.min(time);
+                    queue.push((self.load(id)?.time, Reverse(step), id));
                 }
             }
-            let Some((time, id)) = queue.pop() else { break };
-            extra -= usize::from(time < oldest);
-            child_time = time;
+            let unvisited = || queue.iter().map(|(_, _, id)| id);
+            if step >= next_check && unvisited().all(|id| marks[id] & BOTH == BOTH) {
+                if self.are_final(&marks, &unvisited().copied().collect()) {
+                    break;
+                }
+                next_check = step + step / 4 + 1;
+            }
+            let Some((_, _, id)) = queue.pop() else { break };
             let mark = marks[&id];
             let inherited = if mark == BOTH { BOTH | STALE } else { mark };
             met = self.load(id)?.parents.iter().map(|parent| (*parent, inherited)).collect();
@@ -134,6 +128,23 @@ impl<'r, 's> History<'r, 's> {
             ahead: with(HEAD).collect(),
             behind: with(BASE).count(),
             merge_bases: with(BOTH).collect(),
+        })
+    }
+
+    /// Whether the `unvisited` common commits are ancestors of all that only one side reaches. None
+    /// of the former can then lead to one of the latter.
+    fn are_final(&self, marks: &HashMap<ObjectId, u8>, unvisited: &HashSet<ObjectId>) -> bool {
+        let parents = |id: &ObjectId| self.commits.get(id).map_or(&[][..], |it| &it.parents);
+        let is_one_sided = |id: &ObjectId| matches!(marks.get(id), Some(&BASE | &HEAD));
+        let mut oldest =
+            marks.keys().filter(|id| is_one_sided(id) && !parents(id).iter().any(is_one_sided));
+        oldest.all(|id| {
+            let mut ancestors = HashSet::default();
+            let mut pending = vec![*id];
+            while let Some(id) = pending.pop() {
+                pending.extend(parents(&id).iter().filter(|parent| ancestors.insert(**parent)));
+            }
+            unvisited.is_subset(&ancestors)
         })
     }
 

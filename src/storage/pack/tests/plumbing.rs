@@ -1,5 +1,7 @@
 //! Compares the output of plumbing commands with git's, byte by byte.
 
+use std::collections::BTreeSet;
+
 use super::histories::{generate, import, random};
 use super::{HASHES, Repository, file};
 use crate::HashKind;
@@ -51,14 +53,33 @@ fn walks_match_git() {
             let [skip, count] = [below(5), below(60)];
             let list = |base| Command::ListCommits { base, head: head.clone(), skip, count };
             assert!(compare(&repository, &list(None)));
-            let range = compare(&repository, &list(Some(base.clone())));
             let sides = Command::CountSides { base: base.clone(), head: head.clone() };
-            let sides = compare(&repository, &sides);
-            assert!(range && sides || seed % 3 == 2, "only wrong dates are left to git");
+            let [behind, ahead] =
+                [&base, &head].map(|id| repository.git(&format!("rev-list {id}"), ""));
+            let [behind, ahead] = [&behind, &ahead].map(|ids| ids.lines().collect::<BTreeSet<_>>());
+            let counts = format!("{}\t{}\n", (&behind - &ahead).len(), (&ahead - &behind).len());
+            assert_eq!(run(&repository.store(), &sides).unwrap(), counts.as_bytes());
+            // Wrong dates can mislead git.
+            if seed % 3 != 2 {
+                assert!(
+                    compare(&repository, &list(Some(base.clone()))) && compare(&repository, &sides)
+                );
+            }
             merge_bases += usize::from(compare(&repository, &Command::MergeBase { base, head }));
         }
         assert!(merge_bases > 5 || seed % 3 == 2, "seed {seed}: {merge_bases}");
     }
+}
+
+#[test]
+fn a_long_run_of_backdated_commits_does_not_change_a_comparison() {
+    let mut commits = vec![(900, vec![]), (1_000, vec![0])];
+    commits.extend((1..=12).map(|parent| (100 + parent, vec![parent])));
+    commits.extend([(2_000, vec![13]), (1_500, vec![1]), (2_100, vec![14, 15])]);
+    let repository = Repository::new(HashKind::Sha1);
+    let ids = import(&repository, &commits);
+    let command = Command::CountSides { base: ids[14].clone(), head: ids[16].clone() };
+    assert_eq!(run(&repository.store(), &command).unwrap(), b"0\t2\n");
 }
 
 #[test]
