@@ -106,7 +106,9 @@ pub struct Manifest {
     /// related files and the loose objects. Excludes `shallow`.
     pub files: Vec<ManifestFile>,
     /// The base that the replica links. The destination verifies this claim before it shares.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    /// Agents of 0.2.0 must not see it: they take every tip for a commit, so their purges would
+    /// keep a deleted tag. They copy the replica in full instead.
+    #[serde(rename = "shared_base", default, skip_serializing_if = "Option::is_none")]
     pub base: Option<ManifestBase>,
 }
 
