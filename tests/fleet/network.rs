@@ -156,6 +156,12 @@ impl Network {
         };
         assert!(sh(&format!("ip {namespace} neigh {change}")), "{link:?}");
     }
+
+    /// Drops a node's packets to a port of any host, or delivers them again.
+    pub fn cut_port(node: usize, port: u16, is_cut: bool) {
+        let change = if is_cut { "add" } else { "del" };
+        assert!(sh(&format!("ip -n p{node} rule {change} ipproto tcp dport {port} blackhole")));
+    }
 }
 
 /// Simulates packet loss and retransmission delay by cutting and restoring links several times a

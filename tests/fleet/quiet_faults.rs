@@ -95,10 +95,11 @@ fn cut_off_router(fleet: &ChaosFleet, model: &Model, audit: &mut HealthAudit) {
         for link in &links {
             Network::cut(link, is_cut);
         }
+        // The last fileserver is behind a proxy, and may have a replica of every new repository.
+        Network::cut_port(FIRST_ROUTER, fleet.proxies[&(COMPONENTS - 1)].port, is_cut);
     };
     cut(true);
-    // One fileserver is behind a proxy, and stays in reach.
-    let failures = (0..50).filter(|_| audit.clone_unseen(model, 0).is_err()).take(5);
+    let failures = (0..5).filter(|_| audit.clone_unseen(model, 0).is_err());
     assert_eq!(failures.count(), 5);
     let deadline = Instant::now() + secs(60);
     let router = format!("{}: ", fleet.name(FIRST_ROUTER));
