@@ -12,6 +12,7 @@
 mod content;
 mod events;
 mod group_commit;
+mod index_relay;
 mod invariants;
 mod kept_checksum;
 mod notation;
