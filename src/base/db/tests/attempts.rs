@@ -16,7 +16,7 @@ use super::{
     repository, repository_rows, violation,
 };
 use crate::Database;
-use crate::reconcile::findings::MergeParams;
+use crate::reconcile::findings::{self, DeferredFinding, MergeParams};
 use crate::reconcile::{attempts, leases};
 
 const MINUTE: Duration = Duration::from_mins(1);
@@ -99,6 +99,27 @@ on_each_engine! {
         assert!(attempts::is_restoring(db).await.unwrap());
         execute(db, "UPDATE attempts SET source_id = NULL").await;
         assert!(!attempts::is_restoring(db).await.unwrap(), "a check");
+    }
+
+    async fn finished_attempt_makes_the_findings_behind_it_due(db) {
+        let assignments = setup(db, 2).await;
+        attempts::enqueue(db, &assignments).await.unwrap();
+        let attempt = claim_one(db).await;
+        let ids = assignments.iter().map(|(_, job)| job.repository_id.unwrap().0);
+        let rows = repository_rows(ids.collect::<Vec<_>>());
+        let until = Some(db.now().await.unwrap() + MINUTE);
+        for (goal, deferral) in [("busy", Deferral::RepositoryBusy), ("other", Deferral::LastInZone)] {
+            evaluate(db, goal, &rows).await;
+            let defer = |found: Finding| DeferredFinding { id: found.id, deferral: deferral.clone(), until };
+            let deferred: Vec<_> = ready(db).await.into_iter().map(defer).collect();
+            assert_eq!(findings::defer(db, &deferred).await.unwrap(), 2);
+        }
+
+        let succeeded = ending(AttemptEvent::Succeed);
+        assert!(attempts::finish(db, attempt.id, attempt.epoch, &succeeded, MINUTE).await.unwrap());
+        findings::promote_due(db, 10).await.unwrap();
+        let woken: Vec<_> = ready(db).await.into_iter().map(|one| (one.goal, one.subject)).collect();
+        assert_eq!(woken, [("busy".to_owned(), attempt.subject)]);
     }
 
     async fn assignment_is_queued_once(db) {

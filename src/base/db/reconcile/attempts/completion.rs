@@ -219,8 +219,9 @@ async fn archive_reports(
         return Ok(());
     }
 
-    // Both steps look up the attempts, so they must precede the deletion.
+    // These steps look up the attempts, so they must precede the deletion.
     update_findings(tx, ids, transition, now).await?;
+    wake_findings_behind(tx, ids, now).await?;
     write_lock::release(tx, ids).await?;
 
     let sql = r"/* attempts::insert_history */
@@ -282,6 +283,22 @@ async fn update_findings(
         .bind(transition.waited_ms())
         .execute()
         .await?;
+    Ok(())
+}
+
+/// Makes due the findings that wait for the repositories of these attempts. One that is locked
+/// becomes due when its deferral ends.
+async fn wake_findings_behind(tx: &mut Tx, attempts: &Ids, now: Timestamp) -> Result<()> {
+    let sql = r"/* attempts::wake_findings_behind */
+        UPDATE findings
+           SET next_at = $2
+         WHERE id {IN (SELECT id
+                         FROM findings
+                        WHERE repository_id {IN (SELECT repository_id FROM attempts WHERE id {IN $1})}
+                          AND state || '' = 'waiting'
+                          AND deferral->>'why' = 'repository_busy'
+                         {FOR UPDATE SKIP LOCKED})}";
+    tx.query(sql).bind(attempts).bind(now).execute().await?;
     Ok(())
 }
 
