@@ -27,6 +27,10 @@ impl Bits {
         self.0.is_empty()
     }
 
+    pub(crate) fn len(&self) -> usize {
+        self.0.iter().map(|word| word.count_ones() as usize).sum()
+    }
+
     pub(crate) fn contains(&self, rank: usize) -> bool {
         self.0.get(rank / 64).is_some_and(|word| word >> (rank % 64) & 1 == 1)
     }
@@ -66,6 +70,8 @@ pub(crate) struct Bitmaps {
     file: Vec<u8>,
     /// The words of a bitmap of the whole pack.
     words: usize,
+    /// Where the bitmaps of all commits and of all blobs are.
+    all_commits: Range<usize>,
     blobs: Range<usize>,
     entries: Vec<Entry>,
     /// The entry of each commit that has one, by the commit's position in the index.
@@ -108,7 +114,7 @@ impl Bitmaps {
             let start = file.len() - rest.len();
             rest.split_off(..len + 4).map(|_| start..start + len)
         };
-        let [_commits, _trees, blobs, _tags] = [(); 4].map(|()| take_bitmap(&mut rest));
+        let [all_commits, _trees, blobs, _tags] = [(); 4].map(|()| take_bitmap(&mut rest));
 
         let mut entries = Vec::new();
         let mut commits = HashMap::new();
@@ -119,7 +125,7 @@ impl Bitmaps {
             commits.insert(big_endian(&header[..4]), number);
             entries.push(Entry { compressed: take_bitmap(&mut rest)?, base });
         }
-        Some(Self { file, words, blobs: blobs?, entries, commits })
+        Some(Self { file, words, all_commits: all_commits?, blobs: blobs?, entries, commits })
     }
 
     /// Identifies the file, and with it the pack.
@@ -140,6 +146,12 @@ impl Bitmaps {
         let first = self.commits.get(&position).map(|number| &self.entries[*number]);
         let chain = std::iter::successors(first, |entry| Some(&self.entries[entry.base?]));
         self.combine(chain.map(|entry| entry.compressed.clone()))
+    }
+
+    pub(crate) fn commits_reached_from(&self, position: usize) -> Result<Bits, Declined> {
+        let commits = self.combine([self.all_commits.clone()].into_iter())?;
+        let reached = self.reached_from(position)?;
+        Ok(Bits(reached.0.iter().zip(commits.0).map(|(word, commits)| word & commits).collect()))
     }
 
     pub(crate) fn blobs(&self) -> Result<Bits, Declined> {

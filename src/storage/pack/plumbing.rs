@@ -1,5 +1,6 @@
 //! Prints what some of git's plumbing commands would, so that one parser serves for both.
 
+mod count;
 mod history;
 
 use std::io::Write as _;
@@ -33,6 +34,8 @@ pub enum Command {
     ListTree { id: String, is_recursive: bool },
     /// `rev-list --no-commit-header --date=raw --encoding=UTF-8 --skip --max-count [BASE..]HEAD`.
     ListCommits { base: Option<String>, head: String, skip: usize, count: usize },
+    /// `rev-list --count --max-count=LIMIT HEAD`.
+    CountCommits { head: String, limit: usize },
     /// `rev-list --left-right --count BASE...HEAD`.
     CountSides { base: String, head: String },
     /// `merge-base BASE HEAD`.
@@ -40,7 +43,10 @@ pub enum Command {
 }
 
 /// Returns the command's output.
-pub fn run(store: &ObjectStore, command: &Command) -> Result<Vec<u8>, Declined> {
+pub fn run(store: &mut ObjectStore, command: &Command) -> Result<Vec<u8>, Declined> {
+    if matches!(command, Command::CountCommits { .. }) {
+        store.put_main_pack_first();
+    }
     let reader = &mut StoreReader::new(store);
     let hash = reader.hash;
     let parse = |hex: &String| parse_id(hex.as_bytes(), hash);
@@ -76,6 +82,9 @@ pub fn run(store: &ObjectStore, command: &Command) -> Result<Vec<u8>, Declined> 
                     return Err(TOO_LARGE);
                 }
             }
+        }
+        Command::CountCommits { head, limit } => {
+            writeln!(out, "{}", count::commits(reader, parse(head)?, *limit)?)?;
         }
         Command::CountSides { base, head } => {
             let sides = History::new(reader).compare(parse(base)?, parse(head)?)?;

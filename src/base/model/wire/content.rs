@@ -130,8 +130,8 @@ pub enum ObjectQuery<Name> {
     Commit { commit: Name, files: Option<Page> },
     /// Gives [`Answer::History`], in the order of `git log`.
     History { commit: Name, filter: HistoryFilter, page: Page },
-    /// Gives [`Answer::CommitCount`] for all pages of that history.
-    CommitCount { commit: Name, filter: HistoryFilter },
+    /// Gives [`Answer::CommitCount`] for all pages of that history. Counting may stop at `limit`.
+    CommitCount { commit: Name, filter: HistoryFilter, limit: Option<usize> },
     /// Gives [`Answer::Comparison`] for `base...head`, with `page` of its commits.
     Compare { base: Name, head: Name, page: Page },
     /// Gives [`Answer::Diff`] for `base...head`, or else for the changes since the first parent.
@@ -195,8 +195,8 @@ impl<Name> ObjectQuery<Name> {
             Self::History { commit, filter, page } => {
                 ObjectQuery::History { commit: resolve(commit)?, filter, page }
             }
-            Self::CommitCount { commit, filter } => {
-                ObjectQuery::CommitCount { commit: resolve(commit)?, filter }
+            Self::CommitCount { commit, filter, limit } => {
+                ObjectQuery::CommitCount { commit: resolve(commit)?, filter, limit }
             }
             Self::Compare { base, head, page } => {
                 ObjectQuery::Compare { base: resolve(base)?, head: resolve(head)?, page }

@@ -9,7 +9,7 @@ use crate::plumbing::{COMMIT_FORMAT, Command, run};
 
 /// Returns whether the command was answered.
 fn compare(repository: &Repository, command: &Command) -> bool {
-    let Ok(output) = run(&repository.store(), command) else { return false };
+    let Ok(output) = run(&mut repository.store(), command) else { return false };
     let mut input = String::new();
     let arguments = match command {
         Command::Info(ids) => {
@@ -27,6 +27,9 @@ fn compare(repository: &Repository, command: &Command) -> bool {
              --skip={skip} --max-count={count} {}{head}",
             base.as_ref().map_or_else(String::new, |base| format!("{base}.."))
         ),
+        Command::CountCommits { head, limit } => {
+            format!("rev-list --count --max-count={limit} {head}")
+        }
         Command::CountSides { base, head } => {
             format!("rev-list --left-right --count {base}...{head}")
         }
@@ -58,7 +61,7 @@ fn walks_match_git() {
                 [&base, &head].map(|id| repository.git(&format!("rev-list {id}"), ""));
             let [behind, ahead] = [&behind, &ahead].map(|ids| ids.lines().collect::<BTreeSet<_>>());
             let counts = format!("{}\t{}\n", (&behind - &ahead).len(), (&ahead - &behind).len());
-            assert_eq!(run(&repository.store(), &sides).unwrap(), counts.as_bytes());
+            assert_eq!(run(&mut repository.store(), &sides).unwrap(), counts.as_bytes());
             // Wrong dates can mislead git.
             if seed % 3 != 2 {
                 assert!(
@@ -72,6 +75,31 @@ fn walks_match_git() {
 }
 
 #[test]
+fn counts_match_git_with_and_without_bitmaps() {
+    for seed in [0, 2] {
+        let mut below = random(seed);
+        let repository = Repository::new(HashKind::Sha1);
+        let commits = generate(seed, &mut below);
+        // The second import adds commits outside the pack that has the bitmaps.
+        for (count, maintenance) in [(250, "repack -adq"), (250, "repack -adbq"), (300, "version")]
+        {
+            let ids = import(&repository, &commits[..count]);
+            let heads: Vec<_> = ids.into_iter().rev().step_by(37).collect();
+            for head in &heads {
+                repository.git(&format!("update-ref refs/heads/at-{head} {head}"), "");
+            }
+            repository.git(maintenance, "");
+            for head in heads {
+                for limit in [below(200), 1_000] {
+                    let command = Command::CountCommits { head: head.clone(), limit };
+                    assert!(compare(&repository, &command));
+                }
+            }
+        }
+    }
+}
+
+#[test]
 fn a_long_run_of_backdated_commits_does_not_change_a_comparison() {
     let mut commits = vec![(900, vec![]), (1_000, vec![0])];
     commits.extend((1..=12).map(|parent| (100 + parent, vec![parent])));
@@ -79,7 +107,7 @@ fn a_long_run_of_backdated_commits_does_not_change_a_comparison() {
     let repository = Repository::new(HashKind::Sha1);
     let ids = import(&repository, &commits);
     let command = Command::CountSides { base: ids[14].clone(), head: ids[16].clone() };
-    assert_eq!(run(&repository.store(), &command).unwrap(), b"0\t2\n");
+    assert_eq!(run(&mut repository.store(), &command).unwrap(), b"0\t2\n");
 }
 
 #[test]

@@ -190,10 +190,11 @@ async fn dispatch(
             reader.finish().await?;
             Ok(Answer::History(history::log(context, budget, &id, filter, *page).await?).into())
         }
-        ObjectQuery::CommitCount { commit, filter } => {
+        ObjectQuery::CommitCount { commit, filter, limit } => {
             let id = revisions::commit(context, &mut reader, commit).await?;
             reader.finish().await?;
-            Ok(Answer::CommitCount(history::count_commits(context, &id, filter).await?).into())
+            let count = history::count_commits(context, &id, filter, *limit).await?;
+            Ok(Answer::CommitCount(count).into())
         }
         ObjectQuery::Compare { base, head, page } => {
             let base = revisions::commit(context, &mut reader, base).await?;

@@ -152,8 +152,8 @@ fn perform(
             answer_encoded(body, |recipes: Vec<_>| fetch::recode(&mut store, &recipes))
         }
         Task::Plumbing => {
-            let store = ObjectStore::open(objects, *hash, indexes)?;
-            answer_encoded(body, |command| plumbing::run(&store, &command).map(Bytes::from))
+            let mut store = ObjectStore::open(objects, *hash, indexes)?;
+            answer_encoded(body, |command| plumbing::run(&mut store, &command).map(Bytes::from))
         }
         Task::FindWholePack => {
             let mut store = ObjectStore::open(objects, *hash, indexes)?;

@@ -356,31 +356,33 @@ async fn list(context: Context) -> Result<Reply, ContentError> {
         }
         Err(error) => return Err(error),
     };
-    let is_counting =
-        history.has_more && (asks_for_count(page) || has_short_history(&context).await?);
-    let total = if is_counting { count_commits(&context).await? } else { None };
+    let total = if history.has_more { total(&context, page).await? } else { None };
     let commits: Vec<_> =
         history.items.into_iter().map(|commit| CommitJson::new(&context.url, commit)).collect();
     context.json_page(&commits, page, Rest::new(history.has_more, total))
 }
 
-/// Whether counting is cheap. It ignores the filters, with which git might walk the whole history.
-async fn has_short_history(context: &Context) -> Result<bool, ContentError> {
-    let query = ObjectQuery::History {
-        commit: context.request.revision("sha"),
-        filter: HistoryFilter::default(),
-        page: Page { skip: MAX_COUNTED, limit: 1 },
-    };
-    match context.ask(ContentQuery::Objects(query)).await? {
-        Answer::History(beyond) => Ok(beyond.items.is_empty()),
-        _ => Err(unexpected_answer()),
+/// Returns the length of the requested history, if the client asks for it or counting is cheap.
+async fn total(context: &Context, page: Page) -> Result<Option<usize>, ContentError> {
+    let filter = history_filter(&context.request)?;
+    if !asks_for_count(page) {
+        // With a filter, git might walk the whole history whatever the limit.
+        let all = count_commits(context, HistoryFilter::default(), Some(MAX_COUNTED + 1)).await?;
+        let all = all.filter(|all| *all <= MAX_COUNTED);
+        if all.is_none() || filter == HistoryFilter::default() {
+            return Ok(all);
+        }
     }
+    count_commits(context, filter, None).await
 }
 
-/// Returns the length of the requested history, or `None` if counting exceeds the time limit.
-async fn count_commits(context: &Context) -> Result<Option<usize>, ContentError> {
-    let filter = history_filter(&context.request)?;
-    let query = ObjectQuery::CommitCount { commit: context.request.revision("sha"), filter };
+/// Returns `None` if counting exceeds the time limit.
+async fn count_commits(
+    context: &Context,
+    filter: HistoryFilter,
+    limit: Option<usize>,
+) -> Result<Option<usize>, ContentError> {
+    let query = ObjectQuery::CommitCount { commit: context.request.revision("sha"), filter, limit };
     match context.ask(ContentQuery::Objects(query)).await {
         Ok(Answer::CommitCount(count)) => Ok(Some(count)),
         Ok(_) => Err(unexpected_answer()),

@@ -27,7 +27,7 @@ const MAX_PARENTS_BYTES: usize = 64 << 10;
 const MAX_TIME: i64 = 253_402_300_799;
 /// The end of the year 2099, in seconds. Not every version of git parses later times.
 const MAX_FILTER_TIME: i64 = 4_102_444_799;
-/// Git parses `--skip` as an `int`.
+/// Git parses `--skip` and `--max-count` as an `int`.
 const MAX_SKIP: usize = 1 << 30;
 
 /// Which commits are listed.
@@ -73,9 +73,15 @@ pub(super) async fn count_commits(
     context: QueryContext<'_>,
     id: &str,
     filter: &HistoryFilter,
+    limit: Option<usize>,
 ) -> Result<usize, Stop> {
     let Some(selection) = select(id, filter) else { return Ok(0) };
-    let mut git = Process::start(context, context.command("rev-list --count", selection))?;
+    let limit = limit.unwrap_or(MAX_SKIP).min(MAX_SKIP);
+    let command = (*filter == HistoryFilter::default())
+        .then(|| Command::CountCommits { head: id.to_owned(), limit });
+    let arguments = [format!("--max-count={limit}").into()].into_iter().chain(selection);
+    let git = context.command("rev-list --count", arguments);
+    let mut git = plumbing::start(context, command, git).await?;
     let count: usize = git.text(b'\n').await?.parse().map_err(|_| unexpected_output("rev-list"))?;
     git.finish().await?;
     Ok(count)

@@ -222,7 +222,8 @@ async fn histories_and_comparisons_equal_gits() {
             let Answer::History(page) = answer else { panic!("{answer:?}") };
             let log = [&["log", "--format=%H", "merged"][..], &options].concat();
             assert_eq!(ids(&page.items), replica.text(&log), "{options:?}");
-            let query = ObjectQuery::CommitCount { commit: replica.name("merged"), filter };
+            let query =
+                ObjectQuery::CommitCount { commit: replica.name("merged"), filter, limit: None };
             let count = replica.ask(query).await;
             assert_eq!(count, Answer::CommitCount(page.items.len()), "{options:?}");
         }
