@@ -7,6 +7,7 @@
 //! are transferred; configuration, hooks, alternates and symlinks never are.
 
 mod sharing;
+mod write_back;
 
 use super::peer::PeerClient;
 use super::staging::StagingDir;
@@ -254,7 +255,10 @@ impl ReplicaTransfer<'_> {
         base: Option<&sharing::ObtainedBase>,
     ) -> Result<Option<RefSnapshot>, RpcError> {
         let linked = base.map(|base| &base.linked);
-        let (total, _reservation) = self.receive(files, linked).await?;
+        let receive = self.receive(files, linked).boxed();
+        let (total, _reservation) =
+            write_back::during(receive, self.staging.path(), files, || self.received_bytes())
+                .await?;
 
         let final_refs =
             self.peer.list_refs(self.identity.repository, self.identity.object_format).await?;
@@ -401,13 +405,14 @@ impl ReplicaTransfer<'_> {
                 fetch::fetch_objects(context, self.peer, self.identity.repository, &missing).await;
             fetched.map_err(|error| self.attribute_to_source(error))?;
         }
-        if let Some(base) = base {
+        let connected = if let Some(base) = base {
             // A base has all that its tips reach, so the walk stops there.
             tips.extend(base.spec.tips.iter().map(|tip| format!("^{tip}")));
-        }
-        objects::check_connectivity(context, &tips)
-            .await
-            .map_err(|error| self.attribute_to_source(error))
+            objects::check_connectivity(context, &tips).await
+        } else {
+            objects::check_connectivity_to_bitmaps(context, &tips).await
+        };
+        connected.map_err(|error| self.attribute_to_source(error))
     }
 
     /// Attributes corruption in staging to the source. The caller handles resumed data separately.

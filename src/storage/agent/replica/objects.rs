@@ -37,8 +37,23 @@ pub(crate) async fn check_connectivity(
     context: GitContext<'_>,
     tips: &[String],
 ) -> Result<(), RpcError> {
+    walk(context, tips, &["--quiet"]).await
+}
+
+/// Like [`check_connectivity`], for files that have just matched their checksums. The walk stops at
+/// a commit with a bitmap, because git writes one only if the pack has all that the commit reaches.
+pub(crate) async fn check_connectivity_to_bitmaps(
+    context: GitContext<'_>,
+    tips: &[String],
+) -> Result<(), RpcError> {
+    // With bitmaps, git looks for a blob only to find its size.
+    walk(context, tips, &["--use-bitmap-index", "--disk-usage"]).await
+}
+
+async fn walk(context: GitContext<'_>, tips: &[String], options: &[&str]) -> Result<(), RpcError> {
     // A commit-graph could hide missing commits.
-    let arguments = ["-c", "core.commitGraph=false", "rev-list", "--objects", "--stdin", "--quiet"];
+    let command = ["-c", "core.commitGraph=false", "rev-list", "--objects", "--stdin"];
+    let arguments = [&command, options].concat();
     let output = context.output(&arguments, lines(tips).as_bytes(), MAX_WALK_OUTPUT).await?;
     if output.ok() { Ok(()) } else { Err(exit_error(RpcErrorCode::Corrupt, &output)) }
 }
