@@ -197,6 +197,24 @@ def git_read(label: str, name: str) -> Comparison:
     return Comparison(label, reads.pair(f"{name}: median*"), reads.pair(f"{name}: server CPU*"))
 
 
+def jobs_table() -> str:
+    """Every feature with each repository, the least efficient first."""
+    rows: list[Comparison] = []
+    for suffix, size in [("", "small"), ("-large", "large")]:
+        if not (RESULTS / f"jobs{suffix}.json").exists():
+            continue
+        for job in load(f"jobs{suffix}")["jobs"]:
+            label = f"{job['name']}, {size}, vs `{job['baseline']}`"
+            times, cpu = (job["ms"], job["stock_ms"]), (job["cpu_ms"], job["stock_cpu_ms"])
+            rows.append(Comparison(label, times, cpu))
+        figures = Figures(f"reads{suffix}")
+        for name in ["clone", "blobless clone", "fetch", "lazy blob", "first depth 1", "depth 1"]:
+            label = f"{name}, {size}, vs `git upload-pack`"
+            times, cpu = figures.pair(f"{name}: median*"), figures.pair(f"{name}: server CPU*")
+            rows.append(Comparison(label, times, cpu))
+    return comparison_table("Job, repository, baseline", sorted(rows, key=Comparison.efficiency))
+
+
 def capacity_on_postgres(scenario):
     trued, stock = Figures("pushes-postgres").pair(f"{scenario}: *pushes/s")
     return f"{number(trued)} pushes a second ({ratio(trued / stock)})"
@@ -274,13 +292,20 @@ its baseline. Latencies are medians. CPU time covers the servers, including git.
 
 The baseline is `git http-backend`, or `sshd` for SSH. File reads through the content API are compared
 with a local `git cat-file`, and copies with `git clone --mirror`. The CPU time of copies excludes
-PostgreSQL. Each push has three objects. Packs above 1 MiB or 1,000 objects cost more, because every
-replica runs `git index-pack`. Clones and fetches read trued's own history, each just after a push,
-and the stock server has a bitmap and a commit-graph.
+PostgreSQL. Each push has three objects. Clones and fetches read trued's own history, each just after
+a push, and the stock server has a bitmap and a commit-graph.
 
 Git clients use most of the cores, so *capacity* is measured with 64 writers that send prepared
 requests for 30 s, each to its own branch. With PostgreSQL on the same cores, one repository takes
 {capacity_on_postgres("sustained")}, and 64 take {capacity_on_postgres("sustained-spread")}.
+
+## Every feature, the worst first
+
+The small repository is trued's own history. No response comes from a cache, and the stock server
+runs `fsck` on pushes. A write stores and syncs three copies and a scrub reads three, while each
+baseline handles one. Healing also encrypts and verifies what `cp` only copies.
+
+{jobs_table()}
 
 ## Commits, branch rules and forks
 

@@ -1,9 +1,12 @@
 //! Measures the CPU time of many features with a given repository, each beside stock git doing the
 //! same job.
 
+mod copies;
+mod lfs;
+
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
@@ -25,12 +28,13 @@ const NAME: &str = "team/site";
 /// Samples of a job that takes milliseconds.
 const SMALL_SAMPLES: u32 = 40;
 const PUSHED_FILES: u32 = 2_000;
+const PUSHED_REFS: u32 = 1_000;
 const JSON: &str = "application/json";
 
 /// The mean costs of one job.
 #[derive(Debug, Serialize)]
 pub struct JobCost {
-    pub name: &'static str,
+    pub name: String,
     /// What stock git does instead.
     pub baseline: String,
     pub ms: f64,
@@ -54,24 +58,32 @@ struct Cost {
 }
 
 struct Jobs {
+    program: PathBuf,
     fleet: LocalFleet,
     stock: StockServer,
     /// A copy of the repository with a bitmap and a commit-graph.
     source: PathBuf,
+    /// Its address on the stock server.
+    source_url: String,
     costs: Vec<JobCost>,
 }
 
 /// Returns the costs with the `trued` binary at `program`, the least efficient first.
 pub async fn measure(program: &Path, repository: &Path) -> anyhow::Result<Vec<JobCost>> {
     let stock = StockServer::start().await?;
-    let (source, _) = stock.copy("source", repository)?;
+    let (source, source_url) = stock.copy("source", repository)?;
     // The cache would answer all samples but the first.
     let settings = [("TRUED_FETCH_CACHE__MAX_SIZE", "0")];
     let fleet = LocalFleet::start_empty(program, FILESERVERS, &settings).await?;
-    let mut jobs = Jobs { fleet, stock, source, costs: Vec::new() };
+    let program = program.to_owned();
+    let mut jobs = Jobs { program, fleet, stock, source, source_url, costs: Vec::new() };
     jobs.writes().await?;
     jobs.content().await?;
     jobs.forks_and_scrubs().await?;
+    jobs.lfs().await?;
+    jobs.mirror().await?;
+    jobs.heal().await?;
+    jobs.backup_and_restore().await?;
     jobs.costs.sort_by(|one, other| one.efficiency().total_cmp(&other.efficiency()));
     Ok(jobs.costs)
 }
@@ -84,7 +96,7 @@ impl Jobs {
         let stock_url = self.stock.create_checked("pushed")?;
         let everything = ["refs/heads/*:refs/heads/*", "refs/tags/*:refs/tags/*"];
         let (first, stock_first) = self.push([&url, &stock_url], &everything).await?;
-        self.record("first push", "receive-pack", first, stock_first);
+        self.record("first push", "git receive-pack", first, stock_first);
 
         let mut commands = commit("many-files", 0, "");
         for number in 0..PUSHED_FILES {
@@ -98,12 +110,18 @@ impl Jobs {
         }
         fast_import(&self.source, commands)?;
         let (many, stock_many) = self.push([&url, &stock_url], &["many-files"]).await?;
-        self.record("push of 2,000 files", "receive-pack", many, stock_many);
+        self.record("push of 2,000 files", "git receive-pack", many, stock_many);
         stdout_of(git(&self.source).args(["update-ref", "-d", "refs/heads/many-files"]))?;
+
+        let tags: Vec<_> =
+            (0..PUSHED_REFS).map(|tag| format!("HEAD:refs/tags/many/{tag}")).collect();
+        let tags: Vec<_> = tags.iter().map(String::as_str).collect();
+        let (many, stock_many) = self.push([&url, &stock_url], &tags).await?;
+        self.record("push of 1,000 refs", "git receive-pack", many, stock_many);
 
         let import =
             self.cli(&["repo", "import", "--name", NAME, &self.source.to_string_lossy()]).await?;
-        self.record("import", "receive-pack", import, stock_first);
+        self.record("import", "git receive-pack", import, stock_first);
         wait_for_indexes(&self.fleet).await
     }
 
@@ -144,7 +162,7 @@ impl Jobs {
             let samples = if command.starts_with("archive") { 3 } else { SMALL_SAMPLES };
             let cost = self.on_fleet(samples, get).await?;
             let stock = self.local(samples, &command.replace("BASE", base))?;
-            self.record(name, command, cost, stock);
+            self.record(name, &format!("git {command}"), cost, stock);
         }
         Ok(())
     }
@@ -159,15 +177,15 @@ impl Jobs {
             Path::new("objects/pack").join(bitmap.unwrap_or_default()).with_extension("pack");
         let first = self.cli(&["repo", "fork", NAME, "first"]).await?;
         let stock = self.local(1, &format!("index-pack --verify {}", pack.display()))?;
-        self.record("first fork", "index-pack", first, stock);
+        self.record("first fork", "git index-pack", first, stock);
 
         let later = self.cli(&["repo", "fork", NAME, "later"]).await?;
         let stock = self.local(1, &format!("clone -q --bare . {}", scratch.path().display()))?;
-        self.record("later fork", "clone --bare", later, stock);
+        self.record("later fork", "git clone --bare", later, stock);
 
         let scrub = self.cli(&["repo", "scrub", NAME, "--wait"]).await?;
         let stock = self.local(1, "fsck --no-dangling")?;
-        self.record("scrub of three replicas", "fsck", scrub, stock);
+        self.record("scrub of three replicas", "git fsck", scrub, stock);
         Ok(())
     }
 
@@ -196,33 +214,34 @@ impl Jobs {
 
     /// Runs git in the source. Spaces separate the `arguments`.
     fn local(&self, samples: u32, arguments: &str) -> anyhow::Result<Cost> {
-        let started = Instant::now();
-        let mut cpu = Duration::ZERO;
+        let mut total = Cost { time: Duration::ZERO, cpu: Duration::ZERO };
         for _ in 0..samples {
-            let mut command = git(&self.source);
-            command.args(arguments.split(' ')).stdout(Stdio::null()).stderr(Stdio::null());
-            let exit = command.spawn()?.wait4()?;
-            // Old histories have objects of which `fsck` complains.
-            ensure!(
-                exit.status.success() || arguments.starts_with("fsck"),
-                "git {arguments} failed"
-            );
-            cpu += exit.rusage.utime + exit.rusage.stime;
+            let cost = run_timed(git(&self.source).args(arguments.split(' ')))?;
+            total = Cost { time: total.time + cost.time, cpu: total.cpu + cost.cpu };
         }
-        Ok(Cost { time: started.elapsed() / samples, cpu: cpu / samples })
+        Ok(Cost { time: total.time / samples, cpu: total.cpu / samples })
     }
 
-    fn record(&mut self, name: &'static str, command: &str, cost: Cost, stock: Cost) {
+    fn record(&mut self, name: &str, baseline: &str, cost: Cost, stock: Cost) {
         eprintln!("measured {name}");
         self.costs.push(JobCost {
-            name,
-            baseline: format!("git {command}"),
+            name: name.to_owned(),
+            baseline: baseline.to_owned(),
             ms: ms(cost.time),
             cpu_ms: ms(cost.cpu),
             stock_ms: ms(stock.time),
             stock_cpu_ms: ms(stock.cpu),
         });
     }
+}
+
+fn run_timed(command: &mut Command) -> anyhow::Result<Cost> {
+    let started = Instant::now();
+    let exit = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn()?.wait4()?;
+    // Old histories have objects of which `fsck` complains.
+    let is_fsck = command.get_args().any(|argument| argument == "fsck");
+    ensure!(exit.status.success() || is_fsck, "{command:?} failed");
+    Ok(Cost { time: started.elapsed(), cpu: exit.rusage.utime + exit.rusage.stime })
 }
 
 async fn mean(
