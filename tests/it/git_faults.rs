@@ -137,6 +137,38 @@ fn a_push_fails_if_git_hangs_after_the_upload_but_not_if_git_is_busy() {
 }
 
 #[test]
+fn one_replica_indexes_a_large_pack_unless_its_git_fails() {
+    let fixture = Fixture::start(&[]);
+    let log = fixture.up.directory.path().join("index-packs");
+    let record = format!("echo \"$PWD\" >> '{}'", log.display());
+    let runs = |job: &dyn Fn()| {
+        fs::write(&log, "").unwrap();
+        job();
+        fs::read_to_string(&log).unwrap().lines().count()
+    };
+    let source = trued_testkit::source::heavy(&fixture.up.sources(), "heavy", 2 << 20);
+    let import = |name| {
+        fixture.up.run_ok(&["repo", "import", "--name", name, source.to_str().unwrap()]);
+    };
+    let push = |name| {
+        fixture.up.run_ok(&["repo", "create", name]);
+        git_client_ok(&source, &["push", &clone_url(&fixture.up, name), "HEAD:refs/heads/main"]);
+    };
+
+    fixture.inject("*", "'index-pack --stdin'", &record);
+    assert_eq!(runs(&|| import("imported")), 1);
+    assert_eq!(runs(&|| push("pushed")), 1);
+    for name in ["imported", "pushed"] {
+        fixture.up.run_ok(&["repo", "scrub", name, "--wait"]);
+        assert_eq!(read_order(&fixture.up.json(&["repo", "show", name])).len(), 3);
+    }
+
+    let fail_first = format!("{record}; mkdir '{}.once' && exit 1", log.display());
+    fixture.inject("*", "'index-pack --stdin'", &fail_first);
+    assert!(runs(&|| push("without-lead")) >= 3);
+}
+
+#[test]
 #[ignore = "runs with --full"]
 fn a_read_that_outlasts_the_deadline_on_every_replica_is_served() {
     let fixture = Fixture::start(&[

@@ -61,6 +61,10 @@ pub(crate) fn cancelled() -> RpcError {
     RpcError::new(RpcErrorCode::Cancelled, "the operation was cancelled")
 }
 
+pub(crate) fn upload_error(error: &io::Error) -> RpcError {
+    RpcError::new(RpcErrorCode::Cancelled, format!("the pack upload was interrupted: {error}"))
+}
+
 pub(super) fn bad_request(message: &str) -> RpcError {
     RpcError::new(RpcErrorCode::BadRequest, message)
 }

@@ -28,6 +28,7 @@ mod staging;
 mod verify;
 
 pub use fork::fork;
+pub(crate) use import::staged_import_packs;
 pub use import::{import_finish, import_pack};
 pub use lfs::{check_lfs, copy_lfs};
 pub use manifest::{open_file, pin};

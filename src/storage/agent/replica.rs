@@ -8,6 +8,7 @@ pub(crate) mod fetch_cache;
 pub(crate) mod file_checksums;
 pub(crate) mod git;
 pub(crate) mod git_dir;
+pub(crate) mod index_relay;
 pub(crate) mod inventory;
 pub(crate) mod lfs;
 pub(crate) mod loose_refs;

@@ -8,6 +8,7 @@ mod git;
 mod guards;
 mod handler;
 mod imports;
+mod indexes;
 mod lfs;
 mod metadata;
 mod objects;
@@ -152,6 +153,8 @@ fn long_calls() -> Vec<Handler> {
         Handler::new(pushes::begin),
         Handler::new(pushes::pack),
         Handler::new(pushes::staged_pack),
+        Handler::new(indexes::download),
+        Handler::new(indexes::upload),
         Handler::new(pushes::prepare),
         Handler::new(pushes::renew),
         Handler::new(pushes::finish),

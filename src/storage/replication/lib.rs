@@ -16,6 +16,7 @@ mod fanout;
 pub mod fetch;
 pub mod health_tracker;
 pub mod hedge;
+mod index_relay;
 pub mod lfs;
 pub mod metrics;
 pub mod push;

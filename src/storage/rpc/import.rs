@@ -30,11 +30,11 @@ impl AgentClient {
         &self,
         agent: &Endpoint,
         id: RepositoryId,
-        object_format: ObjectFormat,
+        query: PackQuery,
         pack: ByteStream,
         idle_timeout: Duration,
     ) -> Result<PackResponse, CallError> {
-        let call = Invocation::new(calls::UploadImportPack, id, &PackQuery { object_format });
+        let call = Invocation::new(calls::UploadImportPack, id, &query);
         self.stream_body(agent, &call, pack, idle_timeout).await
     }
 
@@ -47,7 +47,7 @@ impl AgentClient {
         pack: ByteStream,
         idle_timeout: Duration,
     ) -> Result<PackResponse, CallError> {
-        let call = Invocation::new(calls::UploadBackupPack, scope, &PackQuery { object_format });
+        let call = Invocation::new(calls::UploadBackupPack, scope, &object_format.into());
         self.stream_body(agent, &call, pack, idle_timeout).await
     }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use trued_model::grant::{Endpoint, GRANT_HEADER, Grant};
 use trued_model::id::RepositoryId;
 use trued_model::wire::push::{IngestRequest, IngestResponse, IngestResult};
-use trued_model::wire::query::ServiceQuery;
+use trued_model::wire::query::{IndexRole, PushPackQuery, ServiceQuery};
 use trued_model::wire::route::{Call, Empty, Invocation, Progress, Raw};
 use trued_model::wire::{calls, scope};
 use trued_runtime::body::ByteStream;
@@ -85,25 +85,40 @@ impl AgentClient {
         &self,
         agent: &Endpoint,
         ingest: scope::Ingest,
+        role: IndexRole,
         pack: S,
         control: &CallControl,
     ) -> Result<IngestResult, CallError>
     where
         S: Stream<Item = std::io::Result<Bytes>> + Send + 'static,
     {
-        let request = self.request(agent, &Invocation::new(calls::UploadPushPack, ingest, &Raw));
+        let call = Invocation::new(calls::UploadPushPack, ingest, &PushPackQuery { role });
+        let request = self.request(agent, &call);
         request.body(reqwest::Body::wrap_stream(pack)).send_operation(control).await
     }
 
-    /// Streams the pack that a replica has staged. `timeout` limits the wait for the response
-    /// headers.
-    pub async fn staged_pack(
+    /// Gives a follower the response of the lead's [`calls::DownloadIndex`].
+    pub async fn upload_index(
         &self,
+        agent: &Endpoint,
+        ingest: scope::Ingest,
+        offer: ByteStream,
+        timeout: Duration,
+    ) -> Result<(), CallError> {
+        let request = self.request(agent, &Invocation::new(calls::UploadIndex, ingest, &Raw));
+        request.body(reqwest::Body::wrap_stream(offer)).send_within(timeout).await.map(drop)
+    }
+
+    /// Streams the pack or the index that a replica has staged. `timeout` limits the wait for the
+    /// response headers.
+    pub async fn download_staged(
+        &self,
+        call: impl Call<Scope = scope::Ingest, Request = Empty, Response = Raw>,
         agent: &Endpoint,
         ingest: scope::Ingest,
         timeout: Duration,
     ) -> Result<ByteStream, CallError> {
-        let call = Invocation::new(calls::DownloadPushPack, ingest, &Empty);
+        let call = Invocation::new(call, ingest, &Empty);
         let response = self.request(agent, &call).send_streaming(timeout).await?;
         Ok(response.bytes_stream().map_err(std::io::Error::other).boxed())
     }

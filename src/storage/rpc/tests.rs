@@ -209,7 +209,7 @@ async fn pack(
     RawQuery(query): RawQuery,
     body: Body,
 ) -> axum::Json<PackResponse> {
-    assert_eq!(query.as_deref(), Some("object_format=sha256"));
+    assert_eq!(query.as_deref(), Some("object_format=sha256&role=lead"));
     let mut stream = body.into_data_stream();
     let mut bytes = ByteSize::ZERO;
     while let Some(chunk) = stream.next().await {
@@ -446,7 +446,13 @@ async fn send(
     idle_timeout: Duration,
 ) -> Result<PackResponse, CallError> {
     client()
-        .import_pack(&agent.endpoint, RepositoryId(id), ObjectFormat::Sha256, body, idle_timeout)
+        .import_pack(
+            &agent.endpoint,
+            RepositoryId(id),
+            ObjectFormat::Sha256.into(),
+            body,
+            idle_timeout,
+        )
         .await
 }
 

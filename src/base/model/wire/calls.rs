@@ -10,8 +10,8 @@ use super::push::{
     IngestResult, PrepareRequest, RefSelection, Vote,
 };
 use super::query::{
-    ContentsQuery, InventoryQuery, LfsQuery, PackQuery, QuarantineQuery, ReleaseQuery,
-    ServiceQuery, TrafficQuery,
+    ContentsQuery, InventoryQuery, LfsQuery, PackQuery, PushPackQuery, QuarantineQuery,
+    ReleaseQuery, ServiceQuery, TrafficQuery,
 };
 use super::read::{FailureReport, InspectRequest, InspectResponse, VersionResponse};
 use super::route::Method::{Delete, Get, Post, Put};
@@ -436,8 +436,34 @@ impl Call for UploadPushPack {
     const ROUTE: Route =
         Route::new(Put, "/v1/repositories/{id}/pushes/{ingest}/pack", Action::Push).long_grant();
     type Scope = scope::Ingest;
-    type Request = Raw;
+    type Request = PushPackQuery;
     type Response = Progress<IngestResult>;
+}
+
+/// Responds with the index of an accepted pack and with what git has added to the pack, or with
+/// nothing. The ingest may be [`scope::IMPORT_INGEST`].
+#[derive(Debug)]
+pub struct DownloadIndex;
+
+impl Call for DownloadIndex {
+    const ROUTE: Route =
+        Route::new(Get, "/v1/repositories/{id}/pushes/{ingest}/index", Action::Push);
+    type Scope = scope::Ingest;
+    type Request = Empty;
+    type Response = Raw;
+}
+
+/// Hands the response of [`DownloadIndex`] to a follower's upload in progress. With an empty or
+/// wrong body, the follower indexes the pack itself. Fails with `NotFound` if no upload waits.
+#[derive(Debug)]
+pub struct UploadIndex;
+
+impl Call for UploadIndex {
+    const ROUTE: Route =
+        Route::new(Put, "/v1/repositories/{id}/pushes/{ingest}/index", Action::Push);
+    type Scope = scope::Ingest;
+    type Request = Raw;
+    type Response = Empty;
 }
 
 /// Responds with the self-contained pack that is staged for a push, or with nothing if the push has

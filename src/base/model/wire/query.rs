@@ -115,15 +115,56 @@ impl Request for TrafficQuery {
     }
 }
 
-/// Describes the pack in the body of an import.
+/// Who indexes a pack that several replicas receive.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum IndexRole {
+    /// The replica itself.
+    #[default]
+    Lead,
+    /// The lead, whose index arrives in an [`UploadIndex`](super::calls::UploadIndex) call.
+    Follower,
+}
+
+impl IndexRole {
+    const fn as_str(self) -> &'static str {
+        match self {
+            Self::Lead => "lead",
+            Self::Follower => "follower",
+        }
+    }
+}
+
+/// Describes the pack in the body of a push.
 #[derive(Debug, Deserialize)]
+pub struct PushPackQuery {
+    #[serde(default)]
+    pub role: IndexRole,
+}
+
+impl Request for PushPackQuery {
+    fn encode(&self) -> Payload {
+        Payload::Query(format!("role={}", self.role.as_str()))
+    }
+}
+
+/// Describes the pack in the body of an import.
+#[derive(Debug, Clone, Copy, Deserialize)]
 pub struct PackQuery {
     pub object_format: ObjectFormat,
+    #[serde(default)]
+    pub role: IndexRole,
+}
+
+impl From<ObjectFormat> for PackQuery {
+    fn from(object_format: ObjectFormat) -> Self {
+        Self { object_format, role: IndexRole::Lead }
+    }
 }
 
 impl Request for PackQuery {
     fn encode(&self) -> Payload {
-        Payload::Query(format!("object_format={}", self.object_format))
+        Payload::Query(format!("object_format={}&role={}", self.object_format, self.role.as_str()))
     }
 }
 

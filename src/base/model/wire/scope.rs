@@ -62,6 +62,9 @@ impl From<Transfer> for Scope {
     }
 }
 
+/// Stands for the pack of an import in the calls that relay an index.
+pub const IMPORT_INGEST: &str = "import";
+
 /// The objects of one push on one replica.
 #[derive(Debug, Clone)]
 pub struct Ingest {

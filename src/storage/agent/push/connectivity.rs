@@ -14,7 +14,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 use trued_git::{GitError, GitOutput};
-use trued_model::ByteSize;
 use trued_model::id::RepositoryId;
 use trued_model::wire::push::{RefCommand, RefSelection, RejectedCommand};
 use trued_model::wire::{RpcError, RpcErrorCode};
@@ -23,8 +22,8 @@ use trued_model::wire::{RpcError, RpcErrorCode};
 const MAX_WALKS: usize = 200;
 /// Maximum bytes of the object list of a short walk: about 15,000 objects.
 const MAX_SHORT_WALK_BYTES: usize = 1 << 20;
-/// Maximum size of a pack for which a short walk is tried.
-const MAX_SHORT_PACK: ByteSize = ByteSize::mib(16);
+/// Maximum objects in a pack for which a short walk is tried.
+const MAX_SHORT_PACK_OBJECTS: u32 = 10_000;
 /// Bytes allowed after the object ID in a line of `cat-file --batch-check`.
 const MAX_TYPE_SUFFIX_LEN: usize = 32;
 /// Git's message for a value with missing objects.
@@ -155,7 +154,7 @@ impl ConnectivityCheck<'_> {
         &self,
         oids: &BTreeSet<&str>,
     ) -> Result<Option<BTreeSet<String>>, RpcError> {
-        if self.staged.bytes > MAX_SHORT_PACK {
+        if self.staged.object_count > MAX_SHORT_PACK_OBJECTS {
             return Ok(None);
         }
         let output = match self.walk(oids.iter().copied(), &[]).await? {

@@ -1,6 +1,7 @@
 //! Receives a push's objects and validates them as untrusted input. No reader sees them yet.
 //!
-//! A plainly well-formed small pack takes the [fast path](super::fast_path). Git checks all others.
+//! A plainly well-formed small pack takes the [fast path](super::fast_path). Git checks all others,
+//! on one replica if the others can [adopt its index](crate::replica::index_relay).
 //!
 //! Even small packs are not unpacked: a pack is atomic, only two files are synced, and small
 //! packs are merged later. If a repack may have deleted objects since the connectivity check, the
@@ -22,14 +23,15 @@ use trued_model::hidden_refs::HiddenRefs;
 use trued_model::id::RepositoryId;
 use trued_model::wire::RpcError;
 use trued_model::wire::push::{IngestRequest, IngestResult, LfsPointer, RefCommand, RefSelection};
+use trued_model::wire::query::IndexRole;
 
 use super::commands::tip_changes;
 use super::fast_path::{FastPath, PackStart, StagedPack};
-use super::staged::{CheckedValues, StagedObjects, upload_error};
+use super::staged::{CheckedValues, StagedObjects};
 use super::staging::Staging;
 use super::{ancestry, connectivity};
 use crate::disk::{self, ballast};
-use crate::errors;
+use crate::errors::{self, upload_error};
 use crate::replica::git_dir;
 use crate::replica::pins::PinHolder;
 use crate::replica::ref_cache::RefSource;
@@ -47,6 +49,7 @@ pub async fn ingest(
     name: &str,
     request: &IngestRequest,
     mut pack: impl AsyncRead + Send + Unpin,
+    role: IndexRole,
     work: &OperationContext,
 ) -> Result<(StagedObjects, IngestResult), RpcError> {
     let begun = work.cancel.run_until_cancelled(async {
@@ -58,7 +61,7 @@ pub async fn ingest(
     if is_accepted {
         staged.checked = CheckedValues::new(&request.commands, &[]);
         staged.bytes = ByteSize::from_usize(start.bytes.len());
-        let objects = PackHeader::parse(&start.bytes).map_or(0, |header| header.objects.into());
+        staged.object_count = PackHeader::parse(&start.bytes).map_or(0, |header| header.objects);
         let ancestry = ancestry::check(store, &staged, &request.moves, &ancestors, work).await;
         // The fast path does not list the refs, so it cannot tell where a new one starts.
         if !lfs_pointers.is_empty() && creates_refs(request) {
@@ -68,7 +71,7 @@ pub async fn ingest(
         let sizes = staged.measure().await?;
         let result = IngestResult {
             bytes: staged.bytes,
-            objects,
+            objects: staged.object_count.into(),
             rejected: Vec::new(),
             ancestry,
             sizes,
@@ -81,7 +84,8 @@ pub async fn ingest(
     let rest = pack.take(if start.is_complete { 0 } else { u64::MAX });
     let pack = start.bytes.as_slice().chain(rest);
     let directory = store.layout.ingest(id, name);
-    let object_count = staged.receive_pack(store, request, directory, pack, work).await?;
+    let offer = (role == IndexRole::Follower).then(|| store.index_inbox.expect(id, name));
+    staged.receive_pack(store, request, directory, pack, offer, work).await?;
 
     work.report_bytes("checking connectivity", staged.bytes, ByteSize::ZERO);
     let rejected =
@@ -89,7 +93,7 @@ pub async fn ingest(
             .await?;
 
     staged.checked = CheckedValues::new(&request.commands, &rejected);
-    if object_count == 0 {
+    if staged.object_count == 0 {
         staged.discard().await?;
     }
     let ancestry = ancestry::check(store, &staged, &request.moves, &[], work).await;
@@ -97,7 +101,7 @@ pub async fn ingest(
     let sizes = staged.measure().await?;
     let result = IngestResult {
         bytes: staged.bytes,
-        objects: object_count,
+        objects: staged.object_count.into(),
         rejected,
         ancestry,
         sizes,
@@ -192,6 +196,7 @@ async fn begin(
             repository: source.repository,
             objects: pack.objects,
             bytes: ByteSize::ZERO,
+            object_count: 0,
             checked: CheckedValues::default(),
             format: source.format,
             limits,

@@ -17,11 +17,11 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use trued_model::Timestamp;
 use trued_model::id::RepositoryId;
 use trued_model::traffic::OperationOutcome;
 use trued_model::wire::push::{FinishRequest, FinishResponse, IngestRequest};
 use trued_model::wire::{RpcError, RpcErrorCode};
+use trued_model::{ByteSize, Timestamp};
 use trued_runtime::fair_share::{FairPermit, FairSemaphore};
 use trued_runtime::memory::{MemoryBudget, Reservation};
 use trued_runtime::periodic::Ticker;
@@ -270,13 +270,17 @@ impl PushSessions {
         }
     }
 
-    /// Returns where the objects of a ready push are.
+    /// Returns where the objects of a ready push are, and the size of their upload.
     ///
     /// # Errors
     /// Returns `NotFound` if the push is unknown, or `BadRequest` if it is not ready.
-    pub(crate) fn objects(&self, id: RepositoryId, ingest: &str) -> Result<Staging, RpcError> {
+    pub(crate) fn objects(
+        &self,
+        id: RepositoryId,
+        ingest: &str,
+    ) -> Result<(Staging, ByteSize), RpcError> {
         match &find_session(&mut self.sessions.lock(), id, ingest)?.state {
-            SessionState::Ready(staged) => Ok(staged.objects().clone()),
+            SessionState::Ready(staged) => Ok((staged.objects().clone(), staged.bytes())),
             _ => Err(RpcError::new(
                 RpcErrorCode::BadRequest,
                 "the objects of this push are not readable in its current state",
@@ -554,7 +558,7 @@ mod tests {
             };
             session.prepared(epoch, mpsc::channel(1).0);
             let checksum = Checksum { key: 1, sum: [0; 32] };
-            let bytes = trued_model::ByteSize::from_i64(epoch);
+            let bytes = ByteSize::from_i64(epoch);
             let response = FinishResponse { committed: true, checksum, bytes, pack_stats: None };
             session.complete(Some(response));
             let retried =

@@ -4,15 +4,18 @@ use super::commands::{is_branch, new_object};
 use super::fsck::{strict_option, with_hint};
 use super::staging::Staging;
 use crate::disk;
-use crate::errors::{self, limit_exceeded, rejected};
+use crate::errors::{self, limit_exceeded, rejected, upload_error};
 use crate::replica::git::{GIT_TIMEOUT, exit_error, process_error};
+use crate::replica::index_relay::Spool;
 use crate::replica::object_sizes::ObjectSizeCheck;
 use crate::replica::pins::PackPin;
 use crate::replica::space::Reservation;
+use crate::replica::store::index_inbox::ExpectedOffer;
 use crate::replica::store::{OperationContext, ReplicaStore};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::fs;
+use std::io::Cursor;
 use std::path::PathBuf;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
@@ -34,6 +37,8 @@ pub struct StagedObjects {
     pub(super) repository: PathBuf,
     pub(super) objects: Staging,
     pub(super) bytes: ByteSize,
+    /// The entries of the upload.
+    pub(super) object_count: u32,
     pub(super) checked: CheckedValues,
     pub(super) format: ObjectFormat,
     pub(super) limits: IngestLimits,
@@ -60,6 +65,11 @@ impl Drop for StagedObjects {
 impl StagedObjects {
     pub const fn objects(&self) -> &Staging {
         &self.objects
+    }
+
+    /// Returns the size of the upload.
+    pub const fn bytes(&self) -> ByteSize {
+        self.bytes
     }
 
     /// Releases the pack pin so that a repack can finish while the push waits.
@@ -137,32 +147,61 @@ impl StagedObjects {
         Ok(IngestSizes { replica: self.replica_size, staged, scarce_space })
     }
 
-    /// Streams the pack into git, which stages it in `directory`. Returns its object count.
+    /// Stages the pack in `directory`, with the index of an `offer` or of git.
     pub(super) async fn receive_pack(
         &mut self,
         store: &ReplicaStore,
         request: &IngestRequest,
         directory: PathBuf,
         mut pack: impl AsyncRead + Send + Unpin,
+        offer: Option<ExpectedOffer>,
         work: &OperationContext,
-    ) -> Result<i64, RpcError> {
+    ) -> Result<(), RpcError> {
         let header = tokio::select! {
             biased;
             () = work.cancel.cancelled() => return Err(errors::cancelled()),
             header = read_pack_header(&mut pack) => header?,
         };
-        let Some(header) = header else { return Ok(0) };
+        let Some(header) = header else { return Ok(()) };
+        self.object_count = header.objects;
 
         let packs = directory.join("pack");
         self.objects = Staging::Directory(directory.clone());
+        let created = packs.clone();
         disk::blocking(move || {
             // Git would trust a partial pack of the same name that the fast path failed to remove.
             disk::remove_tree(&directory)?;
             // The directories need no sync, because the files leave them before the vote.
-            disk::create_directories_unsynced(&packs)
+            disk::create_directories_unsynced(&created)
         })
         .await?;
 
+        let Some(offer) = offer.filter(|_| header.objects > 0) else {
+            return self.index_pack(store, request, header, &mut pack, work).await;
+        };
+        let format = self.format;
+        let adopt = async {
+            let admit = |received| self.admit(received, header, request.max_bytes, work);
+            let upload = Cursor::new(header.encode()).chain(pack);
+            Spool::fill(packs, upload, admit).await?.adopt(offer, format, &store.space).await
+        };
+        let unindexed = work.cancel.run_until_cancelled(Box::pin(adopt)).await;
+        if let Some(mut pack) = unindexed.ok_or_else(errors::cancelled)?? {
+            self.bytes = ByteSize::ZERO;
+            self.index_pack(store, request, header, &mut pack, work).await?;
+        }
+        Ok(())
+    }
+
+    /// Streams the pack into git, which checks it and writes it with its index.
+    async fn index_pack(
+        &mut self,
+        store: &ReplicaStore,
+        request: &IngestRequest,
+        header: PackHeader,
+        pack: &mut (dyn AsyncRead + Send + Unpin),
+        work: &OperationContext,
+    ) -> Result<(), RpcError> {
         let max_bytes = request.max_bytes;
         let size_limit = format!("--max-input-size={}", max_bytes.as_i64());
         let strict = strict_option(&store.fsck);
@@ -195,7 +234,7 @@ impl StagedObjects {
         let output = output.map_err(|error| process_error(&error))?;
         self.check_memory(store, &output)?;
         if output.ok() {
-            Ok(i64::from(header.objects))
+            Ok(())
         } else if self.fails_without_pack(store, work).await {
             Err(exit_error(RpcErrorCode::Failed, &output))
         } else {
@@ -234,24 +273,7 @@ impl StagedObjects {
             has_size_limit.then(|| ObjectSizeCheck::new(limits, self.format, header.objects));
 
         while count > 0 {
-            let received = ByteSize::from_usize(count);
-            self.bytes += received;
-            if max_bytes > ByteSize::ZERO && self.bytes > max_bytes {
-                return Err(rejected(format!(
-                    "pack exceeds maximum allowed size ({} bytes)",
-                    max_bytes.as_u64()
-                )));
-            }
-            // An empty pack is discarded, so it does not grow the repository.
-            if header.objects > 0 {
-                self.check_repository_size()?;
-            }
-            self.reservation.reserve_and_record(received)?;
-            // The router would refuse it only at its end, when it has filled the disk.
-            if header.objects > 0 && self.scarce_space().is_some_and(|free| self.bytes > free) {
-                return Err(rejected(storage_limit::lack_of_room().reason));
-            }
-
+            self.admit(ByteSize::from_usize(count), header, max_bytes, work)?;
             let written = tokio::select! {
                 biased;
                 written = stdin.write_all(&buffer[..count]) => written,
@@ -261,7 +283,6 @@ impl StagedObjects {
                 // Git has exited. Its exit status carries the reason.
                 return Ok(());
             }
-            work.report_bytes("receiving", self.bytes, ByteSize::ZERO);
 
             count = pack.read(&mut buffer).await.map_err(|error| upload_error(&error))?;
             // The check may block, so it takes the buffer to another thread and returns it.
@@ -273,6 +294,34 @@ impl StagedObjects {
                 .await?;
             }
         }
+        Ok(())
+    }
+
+    /// Counts the next block of the pack, unless it exceeds a limit on stored bytes.
+    fn admit(
+        &mut self,
+        received: ByteSize,
+        header: PackHeader,
+        max_bytes: ByteSize,
+        work: &OperationContext,
+    ) -> Result<(), RpcError> {
+        self.bytes += received;
+        if max_bytes > ByteSize::ZERO && self.bytes > max_bytes {
+            return Err(rejected(format!(
+                "pack exceeds maximum allowed size ({} bytes)",
+                max_bytes.as_u64()
+            )));
+        }
+        // An empty pack is discarded, so it does not grow the repository.
+        if header.objects > 0 {
+            self.check_repository_size()?;
+        }
+        self.reservation.reserve_and_record(received)?;
+        // The router would refuse it only at its end, when it has filled the disk.
+        if header.objects > 0 && self.scarce_space().is_some_and(|free| self.bytes > free) {
+            return Err(rejected(storage_limit::lack_of_room().reason));
+        }
+        work.report_bytes("receiving", self.bytes, ByteSize::ZERO);
         Ok(())
     }
 
@@ -299,10 +348,6 @@ async fn read_pack_header(
     PackHeader::parse(&header)
         .map(Some)
         .ok_or_else(|| rejected("protocol error (pack signature mismatch detected)"))
-}
-
-pub(super) fn upload_error(error: &std::io::Error) -> RpcError {
-    RpcError::new(RpcErrorCode::Cancelled, format!("the pack upload was interrupted: {error}"))
 }
 
 /// The new ref values that passed the checks of an upload, and whether each must be a commit.

@@ -7,18 +7,21 @@ mod main_pack;
 
 use super::ref_writer;
 use super::small_copy::MAX_INFLATED;
-use super::staging::StagingDir;
+use super::staging::{StagingDir, staging_path};
 use crate::disk;
-use crate::errors::{bad_request, cancelled, exists_error};
+use crate::errors::{bad_request, cancelled, exists_error, upload_error};
 use crate::replica::git::{self, GitContext};
+use crate::replica::index_relay::Spool;
 use crate::replica::space::Reservation;
+use crate::replica::store::index_inbox::ExpectedOffer;
 use crate::replica::store::{OperationContext, ReplicaStore};
 use crate::replica::{git_dir, objects, packs};
 use std::ffi::OsString;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio_util::sync::CancellationToken;
+use trued_git::pack::PackHeader;
 use trued_git::refs::RefSnapshot;
 use trued_git::{RunningGit, hash_kind};
 use trued_model::ByteSize;
@@ -26,6 +29,8 @@ use trued_model::attempt::SMALL_REPOSITORY;
 use trued_model::checksum::{Checksum, RefTarget};
 use trued_model::fleet::ObjectFormat;
 use trued_model::id::RepositoryId;
+use trued_model::wire::query::{IndexRole, PackQuery};
+use trued_model::wire::scope::IMPORT_INGEST;
 use trued_model::wire::{ImportRequest, ImportResponse, PackResponse, RpcError, RpcErrorCode};
 use trued_pack::connectivity::{self, IndexedPack, PeeledTags};
 
@@ -33,11 +38,13 @@ use trued_pack::connectivity::{self, IndexedPack, PeeledTags};
 const STAGING_SUFFIX: &str = "import";
 /// Bytes copied to git at a time.
 const BUFFER_SIZE: usize = 128 * 1024;
+/// Git indexes a smaller pack in less time than the lead's index takes to arrive.
+const MIN_RELAYED_SIZE: usize = 256 * 1024;
 /// An import with a longer ref list keeps its transfer permit, which limits the memory of the
 /// lists.
 const MAX_SHARED_REFS_SIZE: usize = 64 * 1024;
 
-/// Stages a streamed pack for an import, replacing any earlier one. Git syncs the pack and its
+/// Stages a streamed pack for an import, replacing any earlier one. Syncs the pack and its
 /// index, and [`import_finish`] syncs the rest.
 ///
 /// # Errors
@@ -45,7 +52,7 @@ const MAX_SHARED_REFS_SIZE: usize = 64 * 1024;
 pub async fn import_pack(
     store: &ReplicaStore,
     id: RepositoryId,
-    format: ObjectFormat,
+    PackQuery { object_format: format, role }: PackQuery,
     pack: impl AsyncRead + Send + Unpin,
     work: &OperationContext,
 ) -> Result<PackResponse, RpcError> {
@@ -53,7 +60,14 @@ pub async fn import_pack(
         return Err(exists_error(id));
     }
     let staging = StagingDir::begin(store, id, STAGING_SUFFIX, format).await?;
-    match index_pack(store, &staging, &[], pack, work).await {
+    let indexed = match role {
+        IndexRole::Lead => index_pack(store, &staging, &[], pack, work).await,
+        IndexRole::Follower => {
+            let offer = store.index_inbox.expect(id, IMPORT_INGEST);
+            Box::pin(adopt_index(store, &staging, format, pack, offer, work)).await
+        }
+    };
+    match indexed {
         Ok(bytes) => {
             let path = staging.path().to_path_buf();
             let objects = disk::blocking(move || packs::count_packed(&path)).await?;
@@ -64,6 +78,47 @@ pub async fn import_pack(
             staging.discard().await;
             Err(error)
         }
+    }
+}
+
+/// Returns the directory of the pack that [`import_pack`] has staged.
+pub(crate) fn staged_import_packs(store: &ReplicaStore, id: RepositoryId) -> PathBuf {
+    staging_path(&store.layout, id, STAGING_SUFFIX).join("objects/pack")
+}
+
+/// Like [`index_pack`], but takes the index from the lead if it can.
+async fn adopt_index(
+    store: &ReplicaStore,
+    staging: &StagingDir,
+    format: ObjectFormat,
+    mut pack: impl AsyncRead + Send + Unpin,
+    offer: ExpectedOffer,
+    work: &OperationContext,
+) -> Result<ByteSize, RpcError> {
+    let mut start = Vec::new();
+    let mut limited = (&mut pack).take(MIN_RELAYED_SIZE as u64);
+    let read = work.cancel.run_until_cancelled(limited.read_to_end(&mut start)).await;
+    if read.ok_or_else(cancelled)?.map_err(|error| upload_error(&error))? < MIN_RELAYED_SIZE {
+        drop(offer);
+        return index_pack(store, staging, &[], start.as_slice(), work).await;
+    }
+
+    let mut reservation = store.reserve(ByteSize::ZERO)?;
+    let mut bytes = ByteSize::ZERO;
+    let adopt = async {
+        let admit = |received| {
+            bytes += received;
+            reservation.reserve_and_record(received)
+        };
+        let packs = staging.path().join("objects/pack");
+        let spool = Spool::fill(packs, start.as_slice().chain(pack), admit).await?;
+        spool.adopt(offer, format, &store.space).await
+    };
+    match work.cancel.run_until_cancelled(adopt).await.ok_or_else(cancelled)?? {
+        Some(rest) => {
+            index_pack(store, staging, &[], start[..PackHeader::LEN].chain(rest), work).await
+        }
+        None => Ok(bytes),
     }
 }
 
@@ -115,9 +170,7 @@ async fn feed(
     let mut buffer = vec![0; BUFFER_SIZE];
     let Some(mut stdin) = git.stdin.take() else { return Ok((bytes, reservation)) };
     loop {
-        let count = pack.read(&mut buffer).await.map_err(|error| {
-            RpcError::new(RpcErrorCode::Cancelled, format!("the upload was interrupted: {error}"))
-        })?;
+        let count = pack.read(&mut buffer).await.map_err(|error| upload_error(&error))?;
         if count == 0 {
             return Ok((bytes, reservation));
         }
@@ -155,11 +208,10 @@ pub async fn import_finish(
 
     let staging = StagingDir::resume(store, id, STAGING_SUFFIX, format).await?;
     let is_small = request.refs.len() <= MAX_SHARED_REFS_SIZE;
-    if !is_small || !write_refs_without_git(&staging, &refs, format).await? {
+    let is_written = main_pack::write_with_refs(store, &staging, &refs, format).await?
+        || is_small && write_refs_without_git(&staging, &refs, format).await?;
+    if !is_written {
         check_and_write_refs(store, &staging, &refs, format).await?;
-    }
-    if !refs.list.is_empty() {
-        main_pack::rewrite(store, &staging).await?;
     }
     // A first push may be waiting for an empty replica.
     if refs.list.is_empty() || !is_small {

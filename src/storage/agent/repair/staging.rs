@@ -243,7 +243,7 @@ fn tree_paths(tree: &Path) -> Result<Vec<PathBuf>, RpcError> {
     disk::paths_to_sync(tree).map_err(|error| disk::io_error("cannot list", tree, &error))
 }
 
-fn staging_path(layout: &RootLayout, id: RepositoryId, kind: &str) -> PathBuf {
+pub(super) fn staging_path(layout: &RootLayout, id: RepositoryId, kind: &str) -> PathBuf {
     layout.staging().join(format!("{id}-{kind}.git"))
 }
 

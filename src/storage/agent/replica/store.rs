@@ -2,6 +2,7 @@
 
 pub(crate) mod check_budget;
 pub(crate) mod check_queue;
+pub(crate) mod index_inbox;
 pub(crate) mod pack_counts;
 pub(crate) mod ref_checks;
 pub(crate) mod shared_reads;
@@ -24,6 +25,7 @@ use crate::traffic::bandwidth::BandwidthLimiter;
 use crate::traffic::pace::Pace;
 use check_budget::CheckBudget;
 use check_queue::CheckQueue;
+use index_inbox::IndexInbox;
 use pack_counts::PackCounts;
 use ref_checks::RefChecks;
 use shared_reads::SharedReads;
@@ -77,6 +79,7 @@ pub struct ReplicaStore {
     pub(crate) pins: Arc<PackPins>,
     /// Leases of the transfers that copy files from this agent.
     pub(crate) transfer_pins: TransferPins,
+    pub(crate) index_inbox: IndexInbox,
     /// Replicas that served reads and need their pack checksums verified.
     pub(crate) pack_checks: CheckQueue,
     pub(crate) check_budget: CheckBudget,
@@ -138,6 +141,7 @@ impl ReplicaStore {
             syncs: Arc::default(),
             pins: Arc::default(),
             transfer_pins: TransferPins::default(),
+            index_inbox: IndexInbox::default(),
             pack_checks: CheckQueue::default(),
             check_budget: CheckBudget::default(),
             checksums: FileChecksums::default(),

@@ -43,7 +43,7 @@ pub(super) async fn staged_advertisement(
 ) -> Result<Response, RpcError> {
     let id = call.repository()?;
     let ingest = call.item()?;
-    let staged_objects = agent.pushes.sessions.objects(id, &ingest)?.directory().await?;
+    let staged_objects = agent.pushes.sessions.objects(id, &ingest)?.0.directory().await?;
     let options = read_options(&call.verified.grant, &call.parts.headers, staged_objects);
     let service = call.query()?;
     advertise(&agent, id, &service, &call.parts.headers, options).await
@@ -65,7 +65,7 @@ pub(super) async fn staged_upload_pack(
 ) -> Result<Response, RpcError> {
     let id = call.repository()?;
     let ingest = call.item()?;
-    let staged_objects = agent.pushes.sessions.objects(id, &ingest)?.directory().await?;
+    let staged_objects = agent.pushes.sessions.objects(id, &ingest)?.0.directory().await?;
     let options = read_options(&call.verified.grant, &call.parts.headers, staged_objects);
     serve_request(&agent, id, &call.verified.grant, &call.parts.headers, call.body, options).await
 }

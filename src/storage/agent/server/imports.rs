@@ -37,14 +37,14 @@ pub(super) async fn pack(
     mut call: Authorized<calls::UploadImportPack>,
 ) -> Result<Json<PackResponse>, RpcError> {
     let id = call.repository()?;
-    let format = call.query()?.object_format;
+    let query = call.query()?;
     let guards = lock_or_drain(&agent, id, &call.verified.grant, &mut call.body).await?;
     let blocks = with_idle_timeout(call.body.into_data_stream(), UPLOAD_IDLE_TIMEOUT);
     let store = Arc::clone(&agent.store);
     let response =
         operation::run_detached(&agent.tasks, guards.cancel_token(), move |work| async move {
             let mut pack = StreamReader::new(blocks);
-            let response = repair::import_pack(&store, id, format, &mut pack, &work).await;
+            let response = repair::import_pack(&store, id, query, &mut pack, &work).await;
             // Release the repository first, because draining can take seconds.
             drop(guards);
             if response.is_err() {

@@ -13,6 +13,7 @@ use trued_model::id::RepositoryId;
 use trued_model::wire::push::{
     FenceResponse, FinishResponse, IngestRequest, IngestResponse, IngestResult, RefSelection, Vote,
 };
+use trued_model::wire::query::IndexRole;
 use trued_model::wire::{CopyResponse, RpcError, RpcErrorCode, calls};
 use trued_runtime::body::with_idle_timeout;
 
@@ -28,8 +29,8 @@ use crate::push::sessions::record::PushRecord;
 use crate::push::{self, Staging};
 use crate::repair;
 use crate::replica::fencing::PushPurpose;
-use crate::replica::metadata;
 use crate::replica::store::{OperationContext, ReplicaStore};
+use crate::replica::{index_relay, metadata};
 
 /// The most commands whose refs are returned when a push begins.
 const MAX_SELECTED_COMMANDS: usize = 16;
@@ -58,7 +59,7 @@ pub(super) async fn begin(
         let permit = work.cancel.run_until_cancelled(receiving.acquire_permit()).await;
         let _permit = permit.ok_or_else(operation::cancelled)??;
         receiving.record.add_bytes(pack.0.len());
-        stage(&store, id, receiving, io::Cursor::new(pack.0), &work).await
+        stage(&store, id, receiving, io::Cursor::new(pack.0), IndexRole::Lead, &work).await
     };
     Ok(operation::push_step_then(&tasks, cancel, step, next).await)
 }
@@ -87,6 +88,7 @@ pub(super) async fn pack(
 ) -> Result<ProgressStream<IngestResult>, RpcError> {
     let id = call.repository()?;
     let ingest = call.item()?;
+    let role = call.query()?.role;
     let cancel = agent.tasks.token().child_token();
     let receiving = agent.pushes.sessions.receive(id, &ingest, &cancel)?;
     let permit = receiving.acquire_permit().await?;
@@ -98,7 +100,7 @@ pub(super) async fn pack(
     let stream = operation::ndjson_stream(&agent.tasks, cancel, move |work| async move {
         let _permit = permit;
         let mut pack = InspectReader::new(StreamReader::new(blocks), count);
-        let result = stage(&store, id, receiving, &mut pack, &work).await;
+        let result = stage(&store, id, receiving, &mut pack, role, &work).await;
         if result.is_err() {
             // Otherwise the sender would see a broken connection instead of the error.
             drain_body(&mut pack).await;
@@ -114,9 +116,10 @@ async fn stage(
     id: RepositoryId,
     receiving: ReceivingPush,
     pack: impl AsyncRead + Send + Unpin,
+    role: IndexRole,
     work: &OperationContext,
 ) -> Result<IngestResult, RpcError> {
-    let ingest = push::ingest(store, id, &receiving.ingest, &receiving.request, pack, work);
+    let ingest = push::ingest(store, id, &receiving.ingest, &receiving.request, pack, role, work);
     let result = receiving.record.meter.scope(ingest).await;
     let (staged, ready) = result.inspect_err(|error| receiving.record.set_error(error))?;
     // A caller that has left may not know the ingest ID, so it cannot discard the objects.
@@ -134,7 +137,7 @@ pub(super) async fn staged_pack(
 ) -> Result<Response, RpcError> {
     let id = call.repository()?;
     let ingest = call.item()?;
-    let objects = match agent.pushes.sessions.objects(id, &ingest)? {
+    let objects = match agent.pushes.sessions.objects(id, &ingest)?.0 {
         Staging::Empty => return Ok(Body::empty().into_response()),
         Staging::Memory(held) => return Ok(Body::from(held.new.pack.clone()).into_response()),
         Staging::Directory(objects) => objects,
@@ -149,13 +152,7 @@ pub(super) async fn staged_pack(
 }
 
 async fn open_pack(directory: &Path) -> io::Result<tokio::fs::File> {
-    let mut entries = tokio::fs::read_dir(directory).await?;
-    while let Some(entry) = entries.next_entry().await? {
-        if entry.path().extension().is_some_and(|extension| extension == "pack") {
-            return tokio::fs::File::open(entry.path()).await;
-        }
-    }
-    Err(io::ErrorKind::NotFound.into())
+    tokio::fs::File::open(index_relay::find_pack(directory).await?).await
 }
 
 pub(super) async fn prepare(

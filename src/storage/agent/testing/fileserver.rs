@@ -245,7 +245,7 @@ impl TestFileserver {
             repair::import_pack(
                 &self.store,
                 ID,
-                origin.format,
+                origin.format.into(),
                 &origin.pack()[..],
                 &operation_context(),
             )
@@ -512,7 +512,9 @@ impl TestFileserver {
     }
 
     pub(crate) async fn stream(&self, format: ObjectFormat, pack: &[u8]) -> Result<(), RpcError> {
-        repair::import_pack(&self.store, ID, format, pack, &operation_context()).await.map(drop)
+        repair::import_pack(&self.store, ID, format.into(), pack, &operation_context())
+            .await
+            .map(drop)
     }
 
     pub(crate) async fn import_as_is(&self, origin: &Origin) -> Result<ImportResponse, RpcError> {

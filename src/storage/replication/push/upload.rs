@@ -14,6 +14,7 @@ use super::snapshot::PushSnapshot;
 use super::{PushCoordinator, PushSettings, quorum_advice};
 use crate::failure_detector::CallOutcome;
 use crate::fanout::{ReplicaSink, replica_sink};
+use crate::index_relay::{IndexRelay, UploadTarget};
 use crate::metrics::UploadLabel;
 use bytes::Bytes;
 use futures::future::join_all;
@@ -44,6 +45,7 @@ use trued_model::wire::push::{
     Ancestry, IngestLimits, IngestRequest, IngestResult, IngestSizes, InlinePack, LfsPointer,
     RefCommand, RefMove, RefName, SelectedRefs, is_limit_exceeded, is_repository_full,
 };
+use trued_model::wire::query::IndexRole;
 use trued_model::wire::route::Empty;
 use trued_model::wire::{RpcErrorCode, calls, scope};
 use trued_rpc::{CallControl, CallError, UnreadIngest};
@@ -211,7 +213,10 @@ impl PackUpload {
         let mut finished = Vec::new();
         let mut calls = JoinSet::new();
         let mut participants = BTreeMap::new();
-        for OpenedIngest { participant, unread } in ingests {
+        // The replica that responded first leads.
+        for (OpenedIngest { participant, unread }, relay) in
+            ingests.into_iter().zip(IndexRelay::parts())
+        {
             let id = participant.replica.id;
             participants.insert(id, participant.clone());
             let shared = Arc::clone(coordinator);
@@ -234,7 +239,7 @@ impl PackUpload {
                 (pack, cancel)
             };
             let control = upload_control(coordinator.settings.idle_timeout, cancel);
-            let sending = upload_to(shared, repository, participant, pack, control);
+            let sending = upload_to(shared, repository, participant, relay, pack, control);
             calls.spawn(sending.in_current_span());
         }
 
@@ -453,12 +458,13 @@ impl StagedReplicas {
         to: &PushParticipant,
     ) -> Result<IngestResult, CallError> {
         let from = self.ready.first().ok_or(CallError::Cancelled)?;
-        let pack = coordinator
-            .agents
-            .staged_pack(&from.replica.endpoint, from.scope(id), coordinator.settings.rpc_timeout)
-            .await?;
+        let agents = &coordinator.agents;
+        let timeout = coordinator.settings.rpc_timeout;
+        let call = calls::DownloadPushPack;
+        let pack =
+            agents.download_staged(call, &from.replica.endpoint, from.scope(id), timeout).await?;
         let control = upload_control(coordinator.settings.idle_timeout, CancellationToken::new());
-        coordinator.agents.send_pack(&to.replica.endpoint, to.scope(id), pack, &control).await
+        agents.send_pack(&to.replica.endpoint, to.scope(id), IndexRole::Lead, pack, &control).await
     }
 }
 
@@ -467,14 +473,16 @@ async fn upload_to(
     coordinator: Arc<PushCoordinator>,
     id: RepositoryId,
     participant: PushParticipant,
+    relay: IndexRelay,
     pack: ByteStream,
     control: CallControl,
 ) -> UploadResult {
     let replica = &participant.replica;
-    let sent = coordinator
-        .agents
-        .send_pack(&replica.endpoint, participant.scope(id), pack, &control)
-        .await;
+    let agents = &coordinator.agents;
+    let upload =
+        agents.send_pack(&replica.endpoint, participant.scope(id), relay.role(), pack, &control);
+    let target = UploadTarget { agent: replica.endpoint.clone(), upload: participant.scope(id) };
+    let sent = relay.run(agents, target, upload).await;
     if sent.is_err() {
         // The connection to a frozen agent may outlive the call.
         control.cancel.cancel();

@@ -9,6 +9,7 @@ use trued_model::wire::push::{
     FenceRequest, FenceResponse, FinishRequest, FinishResponse, IngestRequest, IngestResponse,
     IngestResult, PrepareRequest, Vote,
 };
+use trued_model::wire::query::IndexRole;
 
 /// Starts an agent that accepts every request. Also returns the log of requested paths.
 async fn accepting_agent() -> (StubAgent, Arc<Mutex<Vec<String>>>) {
@@ -87,7 +88,7 @@ async fn pack_streams_while_progress_is_reported() {
     });
     let (control, mut updates) = call_control(Duration::from_secs(20));
     let agents = client();
-    let sent = agents.send_pack(&agent.endpoint, ingest(), pack, &control);
+    let sent = agents.send_pack(&agent.endpoint, ingest(), IndexRole::Lead, pack, &control);
     let producer = async move {
         pieces.send(Ok(Bytes::from_static(b"PACK"))).await.unwrap();
         // Send the second chunk only after the agent has received the first.
@@ -104,7 +105,10 @@ async fn pack_streams_while_progress_is_reported() {
         Ok(Bytes::from_static(b"PACK")),
         Err(std::io::Error::other("gone")),
     ]);
-    agents.send_pack(&agent.endpoint, ingest(), broken, &control).await.unwrap_err();
+    agents
+        .send_pack(&agent.endpoint, ingest(), IndexRole::Lead, broken, &control)
+        .await
+        .unwrap_err();
 }
 
 #[tokio::test]

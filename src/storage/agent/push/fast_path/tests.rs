@@ -11,6 +11,7 @@ use trued_model::wire::RpcErrorCode;
 use trued_model::wire::push::{
     Ancestry, IngestRequest, IngestResult, PrepareRequest, RefCommand, RefMove, RefName,
 };
+use trued_model::wire::query::IndexRole;
 use trued_model::wire::query::RepackQuery;
 
 struct Fixture {
@@ -59,7 +60,8 @@ impl Fixture {
         let request = IngestRequest { commands: vec![command], ..IngestRequest::default() };
         let started = store.git.started();
         let work = operation_context();
-        let (staged, result) = push::ingest(store, ID, "1-1", &request, pack, &work).await.unwrap();
+        let (staged, result) =
+            push::ingest(store, ID, "1-1", &request, pack, IndexRole::Lead, &work).await.unwrap();
         assert_eq!(store.git.started() > started, needs_git);
         assert_eq!(result.bytes.as_usize(), pack.len());
         (staged, result)
@@ -118,7 +120,9 @@ async fn ancestry_needs_git_only_for_unusual_moves() {
             let started = store.git.started();
             let work = operation_context();
             let (_, result) =
-                push::ingest(store, ID, "1-1", &request, pack.as_slice(), &work).await.unwrap();
+                push::ingest(store, ID, "1-1", &request, pack.as_slice(), IndexRole::Lead, &work)
+                    .await
+                    .unwrap();
             assert_eq!(result.ancestry, [expected], "{from} {to}");
             assert_eq!(result.rejected, []);
             assert_eq!(store.git.started() > started, needs_git, "{from} {to}");
@@ -145,7 +149,9 @@ async fn checker_decides_the_ancestry_of_a_push_that_git_received() {
     let store = &fixture.fileserver.store;
     let work = operation_context();
     let (_, result) =
-        push::ingest(store, ID, "1-1", &request, pack.as_slice(), &work).await.unwrap();
+        push::ingest(store, ID, "1-1", &request, pack.as_slice(), IndexRole::Lead, &work)
+            .await
+            .unwrap();
     assert_eq!(result.ancestry, [Ancestry::FastForward]);
     assert_eq!(["push", "ancestry"].map(|task| store.pack_checker.completed(task)), [0, 1]);
 }
@@ -172,7 +178,9 @@ async fn git_decides_the_ancestry_of_a_tag() {
     let store = &fixture.fileserver.store;
     let work = operation_context();
     let (_, result) =
-        push::ingest(store, ID, "1-1", &request, pack.as_slice(), &work).await.unwrap();
+        push::ingest(store, ID, "1-1", &request, pack.as_slice(), IndexRole::Lead, &work)
+            .await
+            .unwrap();
     assert_eq!(result.ancestry, [Ancestry::FastForward, Ancestry::Forced]);
 }
 
@@ -242,7 +250,9 @@ async fn prepare_rejects_an_object_that_a_replaced_replica_lacks() {
     let request = IngestRequest { commands: commands.clone(), ..IngestRequest::default() };
     let work = operation_context();
     let (staged, result) =
-        push::ingest(store, ID, "1-1", &request, tokio::io::empty(), &work).await.unwrap();
+        push::ingest(store, ID, "1-1", &request, tokio::io::empty(), IndexRole::Lead, &work)
+            .await
+            .unwrap();
     assert_eq!(result.rejected, []);
 
     // A new copy need not have the unreachable commit.

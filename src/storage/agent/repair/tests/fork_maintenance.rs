@@ -79,7 +79,7 @@ impl Fork {
             head: head.clone(),
             refs: refs.clone(),
         };
-        repair::import_pack(store, PARENT, format, &origin.pack()[..], &work).await.unwrap();
+        repair::import_pack(store, PARENT, format.into(), &origin.pack()[..], &work).await.unwrap();
         repair::import_finish(store, PARENT, &import, None).await.unwrap();
         let request = ForkRequest {
             identity: identity(format, 1),

@@ -55,7 +55,7 @@ impl Family {
             head: snapshot.head.clone(),
             refs: bytes::Bytes::from(snapshot.to_text()),
         };
-        repair::import_pack(store, PARENT, format, &origin.pack()[..], &work).await.unwrap();
+        repair::import_pack(store, PARENT, format.into(), &origin.pack()[..], &work).await.unwrap();
         repair::import_finish(store, PARENT, &import, None).await.unwrap();
         for id in FORKS {
             let request = ForkRequest {

@@ -284,6 +284,52 @@ async fn transfers_and_verifies_loose_objects() {
     assert!(third.staging_is_empty());
 }
 
+/// Adds a commit to `large` whose object `lost` is then deleted.
+fn lose_new_object(repository: &std::path::Path, lost: &str) {
+    let run = |arguments: &[&str], input: &str| {
+        String::from_utf8(git(repository, arguments, input.as_bytes())).unwrap().trim().to_owned()
+    };
+    let blob = run(&["hash-object", "-w", "--stdin"], "new");
+    let tree = run(&["mktree"], &format!("100644 blob {blob}\tfile\n"));
+    let parent = run(&["commit-tree", "-m", "parent", "-p", "large", "large^{tree}"], "");
+    let tip = run(&["commit-tree", "-m", "tip", "-p", &parent, &tree], "");
+    run(&["update-ref", "refs/heads/large", &tip], "");
+    let lost = run(&["rev-parse", lost], "");
+    std::fs::remove_file(repository.join("objects").join(&lost[..2]).join(&lost[2..])).unwrap();
+}
+
+const NEW_OBJECTS: [&str; 4] = ["large", "large~", "large^{tree}", "large:file"];
+
+#[tokio::test]
+async fn bitmaps_hide_no_missing_object_from_a_transfer() {
+    let origin = large(2 << 20);
+    for lost in NEW_OBJECTS {
+        let source = TestFileserver::start("fs1").await;
+        let target = TestFileserver::start("fs2").await;
+        source.import(&origin).await.unwrap();
+        assert_eq!(crate::testing::pack_files(&source.path(), "bitmap").len(), 1);
+        lose_new_object(&source.path(), lost);
+        let error = target.replicate_from(&source).await.unwrap_err();
+        assert_eq!(error.code, RpcErrorCode::SourceCorrupt, "{lost}: {error}");
+    }
+}
+
+#[tokio::test]
+async fn large_import_with_a_missing_object_is_rejected() {
+    for lost in NEW_OBJECTS {
+        let origin = large(2 << 20);
+        lose_new_object(&origin.path, lost);
+        let list = ["cat-file", "--batch-all-objects", "--batch-check=%(objectname)"];
+        let objects = git(&origin.path, &list, b"");
+        let pack = git(&origin.path, &["pack-objects", "-q", "--stdout"], &objects);
+        let fileserver = TestFileserver::start("fs1").await;
+        fileserver.stream(Sha1, &pack).await.unwrap();
+        let error = fileserver.finish(&origin).await.unwrap_err();
+        assert_eq!(error.code, RpcErrorCode::BadRequest, "{lost}: {error}");
+        assert!(!fileserver.path().exists());
+    }
+}
+
 #[tokio::test]
 async fn existing_replica_blocks_replicate_but_not_rebuild() {
     let origin = Origin::new(Sha1);

@@ -38,6 +38,8 @@ const ROUTES: &str = "\
     POST /v1/repositories/{id}/pushes push
     PUT /v1/repositories/{id}/pushes/{ingest}/pack push
     GET /v1/repositories/{id}/pushes/{ingest}/pack push
+    GET /v1/repositories/{id}/pushes/{ingest}/index push
+    PUT /v1/repositories/{id}/pushes/{ingest}/index push
     POST /v1/repositories/{id}/pushes/{ingest}/prepare push
     POST /v1/repositories/{id}/pushes/{ingest}/renew push
     POST /v1/repositories/{id}/pushes/{ingest}/finish push

@@ -213,7 +213,7 @@ impl<'a> ForkWriter<'a> {
             let response =
                 agents.fetch_for_repair(from, self.request.source, fetch, IDLE_TIMEOUT).await?;
             let pack = pack_stream(with_idle_timeout(response, IDLE_TIMEOUT));
-            agents.import_pack(to, self.fork.id, format, pack, IDLE_TIMEOUT).await?;
+            agents.import_pack(to, self.fork.id, format.into(), pack, IDLE_TIMEOUT).await?;
         }
         let import = ImportRequest {
             identity: self.request.identity.clone(),

@@ -10,13 +10,15 @@ use trued_model::ByteSize;
 use trued_model::checksum::RefTarget;
 use trued_model::fleet::{Fileserver, quorum};
 use trued_model::push::INITIAL_HEAD;
-use trued_model::wire::{ImportRequest, ReplicaIdentity, RpcErrorCode, calls};
+use trued_model::wire::query::PackQuery;
+use trued_model::wire::{ImportRequest, ReplicaIdentity, RpcErrorCode, calls, scope};
 use trued_rpc::{AgentClient, CallError};
 use trued_runtime::body::ByteStream;
 
 use super::ImportError;
 use crate::creation::replicas::{NewReplicas, ReplicaContent};
 use crate::fanout::{FanoutError, fan_out, replica_sink};
+use crate::index_relay::{IndexRelay, UploadTarget};
 use crate::stragglers::StragglerWait;
 
 /// How long an agent may lag behind. Longer than an fsync on a busy disk, and shorter than the
@@ -77,11 +79,14 @@ impl ReplicaContent for UploadWriter<'_> {
         let request = &self.request;
         let ReplicaIdentity { repository, object_format, .. } = request.identity;
         let needed = quorum(request.identity.replication_factor) as usize;
-        let send = |to: &Fileserver, copy| {
+        let send = |to: &Fileserver, relay: IndexRelay, copy| {
             let agent = to.endpoint();
+            let upload = scope::Ingest { repository, ingest: scope::IMPORT_INGEST.to_owned() };
+            let target = UploadTarget { agent: agent.clone(), upload };
+            let query = PackQuery { object_format, role: relay.role() };
             async move {
-                agents.import_pack(&agent, repository, object_format, copy, INDEX_TIMEOUT).await?;
-                Ok(())
+                let sent = agents.import_pack(&agent, repository, query, copy, INDEX_TIMEOUT);
+                relay.run(agents, target, sent).await.map(drop)
             }
         };
         // Counts the upload too, because replicas of an earlier request respond at once.
@@ -124,16 +129,16 @@ async fn stage<'a, F: Future<Output = Result<(), CallError>>>(
     pack: ByteStream,
     targets: &[&'a Fileserver],
     needed: usize,
-    send: impl Fn(&Fileserver, ByteStream) -> F,
+    send: impl Fn(&Fileserver, IndexRelay, ByteStream) -> F,
     replicas: &mut NewReplicas,
 ) -> Result<Vec<&'a Fileserver>, ImportError> {
     let mut sinks = Vec::new();
     let mut pending = FuturesUnordered::new();
-    for &target in targets {
+    for (&target, relay) in targets.iter().zip(IndexRelay::parts()) {
         let (sink, copy) = replica_sink(target.id);
         let aborted = sink.abort_token();
         sinks.push(sink);
-        let call = send(target, copy);
+        let call = send(target, relay, copy);
         pending.push(async move {
             let result = aborted.run_until_cancelled(call).await;
             // The HTTP client can hold on to the copy after an early response.
@@ -252,7 +257,7 @@ mod tests {
         }
         let fleet = fileservers::all(db).await.unwrap();
         let targets: Vec<_> = fleet.iter().collect();
-        let send = |to: &Fileserver, copy| {
+        let send = |to: &Fileserver, _, copy| {
             receive(agents[fleet.iter().position(|server| server.id == to.id).unwrap()], copy)
         };
         let read = Arc::new(AtomicUsize::new(0));

@@ -1,0 +1,99 @@
+//! Relays the index of an uploaded pack from the one replica that runs `git index-pack` to the
+//! others. A follower that gets no index runs git itself, so a failed relay costs only time.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use tokio::sync::watch;
+use trued_model::grant::Endpoint;
+use trued_model::wire::query::IndexRole;
+use trued_model::wire::{RpcErrorCode, calls, scope};
+use trued_rpc::{AgentClient, CallError};
+use trued_runtime::telemetry::with_causes;
+
+/// A follower that needs no index, as for a small pack, usually responds within this time.
+const FIRST_DELAY: Duration = Duration::from_millis(20);
+/// A follower stops waiting by itself. This only ends the calls to a frozen agent.
+const CALL_TIMEOUT: Duration = Duration::from_mins(10);
+
+/// A pack upload to one replica.
+#[derive(Debug, Clone)]
+pub(crate) struct UploadTarget {
+    pub(crate) agent: Endpoint,
+    pub(crate) upload: scope::Ingest,
+}
+
+/// A replica's part in the relay. The channel names the lead once it has accepted the pack.
+pub(crate) enum IndexRelay {
+    Lead(watch::Sender<Option<UploadTarget>>),
+    Follower(watch::Receiver<Option<UploadTarget>>),
+}
+
+impl IndexRelay {
+    /// Returns the part of the lead, and then any number of followers.
+    pub(crate) fn parts() -> impl Iterator<Item = Self> {
+        let (sender, receiver) = watch::channel(None);
+        std::iter::once(Self::Lead(sender)).chain(std::iter::repeat(receiver).map(Self::Follower))
+    }
+
+    pub(crate) const fn role(&self) -> IndexRole {
+        match self {
+            Self::Lead(_) => IndexRole::Lead,
+            Self::Follower(_) => IndexRole::Follower,
+        }
+    }
+
+    /// Awaits `upload`, which sends the pack to `target` with this part's [role](Self::role).
+    pub(crate) async fn run<T>(
+        self,
+        agents: &AgentClient,
+        target: UploadTarget,
+        upload: impl Future<Output = Result<T, CallError>>,
+    ) -> Result<T, CallError> {
+        match self {
+            Self::Lead(lead) => upload.await.inspect(|_| drop(lead.send_replace(Some(target)))),
+            Self::Follower(lead) => tokio::select! {
+                biased;
+                result = upload => result,
+                never = Box::pin(relay(agents, lead, &target)) => match never {},
+            },
+        }
+    }
+}
+
+async fn relay(
+    agents: &AgentClient,
+    mut lead: watch::Receiver<Option<UploadTarget>>,
+    to: &UploadTarget,
+) -> Infallible {
+    let lead = lead.wait_for(Option::is_some).await.ok().and_then(|lead| lead.clone());
+    let mut delay = FIRST_DELAY;
+    loop {
+        tokio::time::sleep(delay).await;
+        match send_offer(agents, lead.as_ref(), to).await {
+            // The follower has not begun to store the pack.
+            Err(CallError::Rejected(error)) if error.code == RpcErrorCode::NotFound => delay *= 2,
+            Err(error) => break tracing::debug!(error = with_causes(&error), "index not relayed"),
+            Ok(()) => break,
+        }
+    }
+    std::future::pending().await
+}
+
+/// Sends an empty offer if the lead has none, so that the follower stops waiting.
+async fn send_offer(
+    agents: &AgentClient,
+    lead: Option<&UploadTarget>,
+    to: &UploadTarget,
+) -> Result<(), CallError> {
+    let offer = match lead {
+        Some(UploadTarget { agent, upload }) => {
+            let call = calls::DownloadIndex;
+            agents.download_staged(call, agent, upload.clone(), CALL_TIMEOUT).await.ok()
+        }
+        None => None,
+    };
+    let offer = offer.unwrap_or_else(|| futures::stream::empty().boxed());
+    agents.upload_index(&to.agent, to.upload.clone(), offer, CALL_TIMEOUT).await
+}
