@@ -82,7 +82,8 @@ pub async fn measure(program: &Path, repository: &Path) -> anyhow::Result<Vec<Jo
     jobs.forks_and_scrubs().await?;
     jobs.lfs().await?;
     jobs.mirror().await?;
-    jobs.heal().await?;
+    jobs.heal(copies::Packs::OnDisk).await?;
+    jobs.heal(copies::Packs::InMemory).await?;
     jobs.backup_and_restore().await?;
     jobs.costs.sort_by(|one, other| one.efficiency().total_cmp(&other.efficiency()));
     Ok(jobs.costs)
@@ -223,7 +224,7 @@ impl Jobs {
     }
 
     fn record(&mut self, name: &str, baseline: &str, cost: Cost, stock: Cost) {
-        eprintln!("measured {name}");
+        eprintln!("{name}: {cost:?}, stock git: {stock:?}");
         self.costs.push(JobCost {
             name: name.to_owned(),
             baseline: baseline.to_owned(),

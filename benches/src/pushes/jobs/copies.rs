@@ -1,5 +1,6 @@
 //! The jobs that copy a whole repository: mirror pulls, healing, backups and restores.
 
+use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
@@ -15,6 +16,27 @@ use crate::pushes::reads::wait_for_indexes;
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const REPAIR_TIMEOUT: Duration = Duration::from_mins(30);
 
+/// Where a copy finds the packs of its source.
+#[derive(Clone, Copy)]
+pub(super) enum Packs {
+    OnDisk,
+    InMemory,
+}
+
+impl Packs {
+    /// Syncs the file system, and reads the packs below `directory` or evicts them from memory.
+    fn prepare(self, directory: &Path) -> anyhow::Result<()> {
+        run_timed(Command::new("sync").arg("-f").arg(directory))?;
+        let action = match self {
+            Self::OnDisk => "dd if={} iflag=nocache count=0 ;",
+            Self::InMemory => "cat {} ;",
+        };
+        let mut find = Command::new("find");
+        find.arg(directory).args(["-name", "*.pack", "-exec"]).args(action.split(' '));
+        run_timed(&mut find).map(drop)
+    }
+}
+
 impl Jobs {
     pub(super) async fn mirror(&mut self) -> anyhow::Result<()> {
         let add = ["mirror", "add", "mirrored", &self.source_url];
@@ -28,19 +50,25 @@ impl Jobs {
     }
 
     /// The time of this job is that of its attempt.
-    pub(super) async fn heal(&mut self) -> anyhow::Result<()> {
+    pub(super) async fn heal(&mut self, packs: Packs) -> anyhow::Result<()> {
+        let (name, label) = match packs {
+            Packs::OnDisk => ("idle", "healing a replica from disk"),
+            Packs::InMemory => ("busy", "healing a replica from memory"),
+        };
         let source = self.source.to_string_lossy();
-        self.fleet.cli(["repo", "import", "--name", "healed", "--replicas", "2", &source])?;
+        self.fleet.cli(["repo", "import", "--name", name, "--replicas", "2", &source])?;
         wait_for_indexes(&self.fleet).await?;
+        // The directory of all fileservers.
+        packs.prepare(&self.fleet.root(""))?;
         let (cost, time) =
-            self.repair(&["repo", "set", "healed", "--replicas", "3"], "replicate").await?;
+            self.repair(&["repo", "set", name, "--replicas", "3"], "replicate").await?;
 
         let scratch = TempDir::new()?;
         let mut copy = Command::new("sh");
         copy.args(["-c", r#"cp -r --reflink=never "$0" "$1" && sync -f "$1""#]);
-        run_timed(Command::new("sync").arg("-f").arg(scratch.path()))?;
+        packs.prepare(&self.source)?;
         let stock = run_timed(copy.arg(&self.source).arg(scratch.path()))?;
-        self.record("healing a replica", "cp and sync", Cost { time, ..cost }, stock);
+        self.record(label, "cp and sync", Cost { time, ..cost }, stock);
         Ok(())
     }
 
@@ -60,7 +88,7 @@ impl Jobs {
         self.record("full backup", "git bundle create", backup, stock);
 
         let restore = self.cli(&["backup", "restore", NAME, "--name", "restored"]).await?;
-        let stock = self.local(1, &format!("clone -q --mirror {bundle} {bundle}.git"))?;
+        let stock = self.local(1, &format!("clone -q --mirror {bundle} {bundle}-clone"))?;
         self.record("restore", "git clone of a bundle", restore, stock);
         Ok(())
     }
