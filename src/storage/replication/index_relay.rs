@@ -1,5 +1,5 @@
 //! Relays the index of an uploaded pack from the one replica that runs `git index-pack` to the
-//! others. A follower that gets no index runs git itself, so a failed relay costs only time.
+//! others. A follower that gets no index runs git itself.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -8,14 +8,17 @@ use futures::StreamExt as _;
 use tokio::sync::watch;
 use trued_model::grant::Endpoint;
 use trued_model::wire::query::IndexRole;
-use trued_model::wire::{RpcErrorCode, calls, scope};
+use trued_model::wire::{calls, scope};
 use trued_rpc::{AgentClient, CallError};
+use trued_runtime::body::with_idle_timeout;
 use trued_runtime::telemetry::with_causes;
 
 /// A follower that needs no index, as for a small pack, usually responds within this time.
 const FIRST_DELAY: Duration = Duration::from_millis(20);
+/// How long the lead may be silent before the followers run git.
+const LEAD_TIMEOUT: Duration = Duration::from_secs(10);
 /// A follower stops waiting by itself. This only ends the calls to a frozen agent.
-const CALL_TIMEOUT: Duration = Duration::from_mins(10);
+const FOLLOWER_TIMEOUT: Duration = Duration::from_mins(10);
 
 /// A pack upload to one replica.
 #[derive(Debug, Clone)]
@@ -71,12 +74,10 @@ async fn relay(
     let mut delay = FIRST_DELAY;
     loop {
         tokio::time::sleep(delay).await;
-        match send_offer(agents, lead.as_ref(), to).await {
-            // The follower has not begun to store the pack.
-            Err(CallError::Rejected(error)) if error.code == RpcErrorCode::NotFound => delay *= 2,
-            Err(error) => break tracing::debug!(error = with_causes(&error), "index not relayed"),
-            Ok(()) => break,
-        }
+        // The usual error is that the follower has not begun to store the pack.
+        let Err(error) = send_offer(agents, lead.as_ref(), to).await else { break };
+        tracing::debug!(error = with_causes(&error), "cannot relay an index");
+        delay *= 2;
     }
     std::future::pending().await
 }
@@ -90,10 +91,11 @@ async fn send_offer(
     let offer = match lead {
         Some(UploadTarget { agent, upload }) => {
             let call = calls::DownloadIndex;
-            agents.download_staged(call, agent, upload.clone(), CALL_TIMEOUT).await.ok()
+            agents.download_staged(call, agent, upload.clone(), LEAD_TIMEOUT).await.ok()
         }
         None => None,
     };
-    let offer = offer.unwrap_or_else(|| futures::stream::empty().boxed());
-    agents.upload_index(&to.agent, to.upload.clone(), offer, CALL_TIMEOUT).await
+    let offer =
+        with_idle_timeout(offer.unwrap_or_else(|| futures::stream::empty().boxed()), LEAD_TIMEOUT);
+    agents.upload_index(&to.agent, to.upload.clone(), offer, FOLLOWER_TIMEOUT).await
 }

@@ -21,7 +21,7 @@ const MAX_TRANSACTION_SIZE: usize = 10_000;
 const BULK_THRESHOLD: usize = 500;
 
 /// Writes HEAD and all refs of a staged replica, using a single `packed-refs` file for direct refs.
-/// The objects must exist, and the caller must sync the repository.
+/// The caller must check that the objects exist, and sync the repository.
 pub(super) async fn write_initial(
     context: GitContext<'_>,
     refs: &RefSnapshot,

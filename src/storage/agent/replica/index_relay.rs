@@ -16,6 +16,7 @@ use tempfile::TempDir;
 use tokio::fs::File;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncSeekExt as _, AsyncWriteExt as _};
 use tokio::io::{BufReader, BufWriter};
+use trued_git::hash_kind;
 use trued_git::pack::PackHeader;
 use trued_model::ByteSize;
 use trued_model::fleet::ObjectFormat;
@@ -25,7 +26,7 @@ use super::space::SpaceTracker;
 use super::store::index_inbox::{ExpectedOffer, Reader};
 use super::{file_checksums, packs};
 use crate::disk;
-use crate::errors::upload_error;
+use crate::errors::{corrupt_error, upload_error};
 
 /// A follower waits for this time, plus the time to index the pack at the following rate.
 const MIN_WAIT: Duration = Duration::from_secs(2);
@@ -176,6 +177,9 @@ fn install(from: &Path, to: &Path, format: ObjectFormat) -> Result<(), RpcError>
     let trailer = packs::check_pack_against_index(from, STEM, format)?;
     let files = ["pack", "idx"].map(|extension| from.join(STEM).with_extension(extension));
     file_checksums::verify_checksum(&files[0], format)?;
+    // Otherwise one flipped bit in the lead's memory could hide an object on every replica.
+    trued_pack::verify_entry_crcs(&files[0], hash_kind(format))
+        .map_err(|error| corrupt_error(error.to_string()))?;
     disk::sync_paths(&files)?;
 
     let name = to.join(format!("pack-{}", hex::encode(trailer)));

@@ -2,11 +2,11 @@
 //! whose router has died.
 
 use std::io;
-use std::path::Path;
 use std::sync::Arc;
 
 use axum::body::Body;
 use axum::response::{IntoResponse as _, NoContent, Response};
+use futures::TryFutureExt as _;
 use tokio::io::AsyncRead;
 use tokio_util::io::{InspectReader, ReaderStream, StreamReader};
 use trued_model::id::RepositoryId;
@@ -142,17 +142,15 @@ pub(super) async fn staged_pack(
         Staging::Memory(held) => return Ok(Body::from(held.new.pack.clone()).into_response()),
         Staging::Directory(objects) => objects,
     };
-    let pack = open_pack(&objects.join("pack")).await.map_err(|error| {
-        RpcError::new(
-            RpcErrorCode::Failed,
-            format!("cannot open the staged pack of push {ingest}: {error}"),
-        )
-    })?;
+    let packs = objects.join("pack");
+    let pack =
+        index_relay::find_pack(&packs).and_then(tokio::fs::File::open).await.map_err(|error| {
+            RpcError::new(
+                RpcErrorCode::Failed,
+                format!("cannot open the staged pack of push {ingest}: {error}"),
+            )
+        })?;
     Ok(Body::from_stream(ReaderStream::with_capacity(pack, FILE_CHUNK_SIZE)).into_response())
-}
-
-async fn open_pack(directory: &Path) -> io::Result<tokio::fs::File> {
-    tokio::fs::File::open(index_relay::find_pack(directory).await?).await
 }
 
 pub(super) async fn prepare(

@@ -106,6 +106,20 @@ async fn damaged_or_foreign_offer_leaves_the_upload_to_git() {
 }
 
 #[tokio::test]
+async fn index_with_a_wrong_offset_and_a_valid_checksum_is_not_adopted() {
+    let follower = TestFileserver::start("beta").await;
+    let lead = Lead::new(ObjectFormat::Sha1, false, "new");
+    let index_len = files(&lead.packs)[0].1.len();
+    let mut offer = lead.offer().await;
+    let start = offer.len() - index_len;
+    let (index, checksum) = offer[start..].split_at_mut(index_len - 20);
+    // The last offset precedes the pack's checksum.
+    index[index_len - 41] ^= 1;
+    checksum.copy_from_slice(&<sha1::Sha1 as sha1::Digest>::digest(&*index));
+    assert_eq!(follow(&follower, lead.origin.format, &lead.upload, Some(offer)).await, []);
+}
+
+#[tokio::test]
 async fn damaged_upload_is_left_to_git() {
     let follower = TestFileserver::start("beta").await;
     let lead = Lead::new(ObjectFormat::Sha1, false, "new");
