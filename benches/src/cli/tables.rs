@@ -62,7 +62,7 @@ pub fn job_table(jobs: &[pushes::jobs::JobCost]) -> String {
     let rows = jobs.iter().map(|job| {
         let numbers = [job.efficiency(), job.cpu_ms, job.stock_cpu_ms, job.ms, job.stock_ms];
         let numbers = numbers.map(|number| format!("{number:.2}"));
-        [job.name.to_owned()].into_iter().chain(numbers).chain([job.baseline.clone()]).collect()
+        [job.name.clone()].into_iter().chain(numbers).chain([job.baseline.clone()]).collect()
     });
     table(&["JOB", "EFFICIENCY", "CPU MS", "STOCK CPU MS", "MS", "STOCK MS", "BASELINE"], rows)
 }
