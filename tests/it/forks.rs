@@ -72,8 +72,7 @@ fn large_family_uses_the_whole_fleet_and_still_shares() {
         let stored: Vec<_> = replicas.iter().filter(|row| row.fileserver_is(number)).collect();
         println!("fs-{number} has {} replicas", stored.len());
         let unshared = stored.iter().filter(|replica| Base::of(&replica.path).is_err());
-        let expected = usize::from(stored.iter().all(|replica| replica.name != "parent"));
-        assert_eq!(unshared.count(), expected, "only the first copy: {stored:#?}");
+        assert_eq!(unshared.count(), 0, "even the first copy lends its pack: {stored:#?}");
     }
     for replica in &replicas {
         git(&replica.path, &["fsck", "--connectivity-only"]);

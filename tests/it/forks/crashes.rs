@@ -112,8 +112,13 @@ fn crash_fork(fleet: &mut TestFleet, name: &str, point: &str, victim: Victim) {
 /// Holds a command at the failpoint, kills the victim and restarts it.
 pub(super) fn crash(fleet: &mut TestFleet, command: &[&str], point: &str, victim: Victim) {
     std::fs::write(fleet.failpoints_file(), format!("{point} stop")).unwrap();
-    let mut client = Process::start(trued().args(["--url", &fleet.url]).args(command));
+    let start = || Process::start(trued().args(["--url", &fleet.url]).args(command));
+    let mut client = start();
     let has_stopped = || {
+        // An earlier crash may have interrupted the scan that new names wait for.
+        if client.has_exited() && client.logs().contains("new names wait") {
+            client = start();
+        }
         let mut processes = fleet.agents.iter().chain(&fleet.controller);
         if processes.any(Process::is_stopped) { Ok(()) } else { Err(client.logs()) }
     };
