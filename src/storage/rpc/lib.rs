@@ -24,6 +24,7 @@ pub use error_class::ErrorClass;
 pub use operation::stalled;
 pub use push::{PushedObjects, UnreadIngest};
 pub use read::{Frames, GitReadOptions, UnreadRefs};
+pub use read_pool::ReadPool;
 
 use anyhow::Context as _;
 use futures::FutureExt as _;
@@ -69,7 +70,7 @@ const LONG_GRANT_TTL: Duration = Duration::from_hours(12);
 #[derive(Clone)]
 pub struct AgentClient {
     clients: Arc<PinnedClients>,
-    read_pool: Arc<read_pool::ReadPool>,
+    read_pool: Arc<ReadPool>,
     signed_grants: Arc<signed_grants::SignedGrants>,
     batches: Arc<batch::Batches>,
     is_batched: bool,

@@ -1,4 +1,4 @@
-//! Connections for Git reads, with a limited receive buffer.
+//! Connections for Git reads and for copies between agents, with a limited receive buffer.
 //!
 //! reqwest lets that buffer grow to 400 KiB and has no setting for it. A response to a slow client
 //! holds up to three such buffers, and a router streams thousands of responses. But each filling of
@@ -49,7 +49,7 @@ type ReadClient = Client<Connector, reqwest::Body>;
 
 /// One connection pool for each set of agent keys, so that a connection that was verified for one
 /// agent never carries a request for another.
-pub(super) struct ReadPool {
+pub struct ReadPool {
     /// Indexed by agent keys and buffer size.
     clients: Mutex<LruCache<(Vec<PublicKey>, usize), ReadClient>>,
     large_buffers: Arc<Semaphore>,
@@ -64,9 +64,15 @@ impl Default for ReadPool {
     }
 }
 
+impl std::fmt::Debug for ReadPool {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.debug_struct("ReadPool").finish_non_exhaustive()
+    }
+}
+
 impl ReadPool {
     /// Sends a request to an agent that has one of `keys`.
-    pub(super) async fn send(
+    pub async fn send(
         &self,
         identity: &Identity,
         keys: &[PublicKey],

@@ -8,7 +8,7 @@ use crate::errors::cancelled;
 use crate::replica::packs::is_listable;
 use crate::replica::peer_connector::PeerConnector;
 use crate::replica::store::{ReplicaStore, SourceReplica};
-use futures::{FutureExt as _, StreamExt as _, TryFutureExt as _};
+use futures::{FutureExt as _, StreamExt as _};
 use reqwest::{Method, Response, StatusCode};
 use std::collections::HashSet;
 use std::path::Path;
@@ -340,7 +340,7 @@ impl<'a> PeerClient<'a> {
         let sent = if call.route.is_batchable {
             self.connector.batches.send(&self.source.endpoint, request).boxed()
         } else {
-            request.send().map_err(std::io::Error::other).boxed()
+            self.connector.stream(&self.source.endpoint, request).boxed()
         };
         let response = match self.with_idle_timeout(sent).await? {
             None => return Err(RequestFailure::Retryable("the request timed out".to_owned())),

@@ -6,12 +6,13 @@
 //! read again at the end, and git fetches the difference. Only object files and their indexes
 //! are transferred; configuration, hooks, alternates and symlinks never are.
 
+mod indexes;
+mod large_packs;
 mod sharing;
-mod write_back;
 
 use super::peer::PeerClient;
 use super::staging::StagingDir;
-use super::{fetch, ref_writer, scrub};
+use super::{fetch, ref_writer};
 use crate::replica::base::LinkedBase;
 use crate::replica::git::GitContext;
 use crate::replica::space::Reservation;
@@ -20,6 +21,7 @@ use crate::replica::{derived, objects, packs};
 use crate::traffic::bandwidth::BandwidthLimiter;
 use crate::{disk, errors};
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
+use large_packs::LargePacks;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use trued_git::refs::RefSnapshot;
@@ -254,11 +256,19 @@ impl ReplicaTransfer<'_> {
         files: &[ManifestFile],
         base: Option<&sharing::ObtainedBase>,
     ) -> Result<Option<RefSnapshot>, RpcError> {
+        let packs = LargePacks::among(files, self.staging.path());
+        let build = self.build(initial_refs, files, base).boxed();
+        packs.sync_during(build, || self.received_bytes()).await
+    }
+
+    async fn build(
+        &self,
+        initial_refs: &RefSnapshot,
+        files: &[ManifestFile],
+        base: Option<&sharing::ObtainedBase>,
+    ) -> Result<Option<RefSnapshot>, RpcError> {
         let linked = base.map(|base| &base.linked);
-        let receive = self.receive(files, linked).boxed();
-        let (total, _reservation) =
-            write_back::during(receive, self.staging.path(), files, || self.received_bytes())
-                .await?;
+        let (total, _reservation) = self.receive(files, linked).await?;
 
         let final_refs =
             self.peer.list_refs(self.identity.repository, self.identity.object_format).await?;
@@ -285,12 +295,18 @@ impl ReplicaTransfer<'_> {
         let total: ByteSize = files.iter().map(|file| file.bytes).sum();
         let needed = total.saturating_sub(self.resumed_bytes) + SPACE_MARGIN;
         let reservation = self.store.space.reserve_copy(needed, files.len())?;
-        self.download_files(files, total, &reservation).await?;
+        let format = self.identity.object_format;
+        let packs = LargePacks::among(files, self.staging.path());
+        let download = self.download_files(files, total, &reservation);
+        let ((), mut checked) = tokio::try_join!(download, packs.hash(format).map(Ok))?;
+        checked.extend(base.map(|base| base.pack.clone()));
 
         self.report("checking packs", total);
-        self.check_files(base).await?;
+        let verified = objects::verify_files_except(self.context(), format, checked).await;
+        verified.map_err(|error| self.attribute_to_source(error))?;
         if base.is_none() {
-            self.check_indexes(total).await?;
+            let current = indexes::remove_outdated(self.context(), format).await;
+            current.map_err(|error| self.attribute_to_source(error))?;
         }
         Ok((total, reservation))
     }
@@ -359,23 +375,6 @@ impl ReplicaTransfer<'_> {
             () = self.work.cancel.cancelled() => Err(errors::cancelled()),
             result = downloads => result,
         }
-    }
-
-    /// Verifies the checksums of all packs and loose objects, to detect corruption in transit.
-    async fn check_files(&self, base: Option<&LinkedBase>) -> Result<(), RpcError> {
-        let checked = base.map(|base| base.pack.clone());
-        objects::verify_files_except(self.context(), self.identity.object_format, checked)
-            .await
-            .map_err(|error| self.attribute_to_source(error))
-    }
-
-    /// Deletes a commit-graph or multi-pack index that does not describe the downloaded objects.
-    /// This must precede a fetch, because git assumes that every commit in the graph exists.
-    async fn check_indexes(&self, total: ByteSize) -> Result<(), RpcError> {
-        let on_progress =
-            self.work.cpu_progress_after("checking indexes", self.received_bytes(), total);
-        let context = GitContext { on_progress: Some(&on_progress), ..self.context() };
-        scrub::remove_invalid_indexes(context).await
     }
 
     /// Fetches objects added since the manifest was created, then checks connectivity.

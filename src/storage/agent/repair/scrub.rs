@@ -290,7 +290,7 @@ fn is_benign(line: &str) -> bool {
 }
 
 /// Verifies the commit-graph and multi-pack index and deletes them if invalid.
-pub(super) async fn remove_invalid_indexes(context: GitContext<'_>) -> Result<(), RpcError> {
+async fn remove_invalid_indexes(context: GitContext<'_>) -> Result<(), RpcError> {
     let objects = context.repository.join("objects");
     if packs::has_commit_graph(&objects) && !passes_verification(context, "commit-graph").await? {
         tracing::warn!(

@@ -17,7 +17,7 @@ use trued_model::wire::{ManifestFile, RpcError, RpcErrorCode};
 const GRAPH: &str = "objects/info/commit-graph";
 const SPLIT_GRAPH: &str = "objects/info/commit-graphs";
 pub(crate) const GRAPH_CHAIN: &str = "objects/info/commit-graphs/commit-graph-chain";
-const MULTI_PACK_INDEX: &str = "objects/pack/multi-pack-index";
+pub(crate) const MULTI_PACK_INDEX: &str = "objects/pack/multi-pack-index";
 
 /// Whether a manifest path names the multi-pack index or a file of the commit-graph. Unlike object
 /// files, these may be replaced or deleted while a transfer has pinned the replica.

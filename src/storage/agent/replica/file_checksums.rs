@@ -7,6 +7,7 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
+use std::time::Duration;
 
 use flate2::Crc;
 use hashlink::LruCache;
@@ -27,6 +28,8 @@ const MAX_REMEMBERED: usize = 100_000;
 const BLOCK_SIZE: usize = 128 * 1024;
 /// Bytes per blocking call, which cannot be cancelled.
 const STEP_SIZE: usize = 32 * BLOCK_SIZE;
+/// How often the size of a growing file is read while too little is new.
+const FOLLOW_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The CRCs of the files that have matched their hashes.
 #[derive(Debug)]
@@ -86,6 +89,15 @@ pub(super) fn matches_hash(path: &Path, format: ObjectFormat) -> io::Result<bool
     }
 }
 
+/// Like [`matches_hash`], for a file that is being appended to until it has `size` bytes. Keeps up
+/// with the writer, and waits forever if that stops.
+pub(crate) async fn follow(path: &Path, size: u64, format: ObjectFormat) -> io::Result<bool> {
+    match format {
+        ObjectFormat::Sha1 => FileReader::<sha1::Sha1>::follow(path, size).await,
+        ObjectFormat::Sha256 => FileReader::<sha2::Sha256>::follow(path, size).await,
+    }
+}
+
 struct FileReader<D> {
     file: File,
     identity: FileIdentity,
@@ -99,11 +111,17 @@ struct FileReader<D> {
 impl<D: Digest + Send + 'static> FileReader<D> {
     /// Blocks.
     fn open(path: &Path) -> io::Result<Box<Self>> {
+        let mut reader = Self::open_start(path, None)?;
+        reader.read_trailer()?;
+        Ok(reader)
+    }
+
+    /// Reads nothing. `size` is the file's final size, if it is incomplete. Blocks.
+    fn open_start(path: &Path, size: Option<u64>) -> io::Result<Box<Self>> {
         let file = File::open(path)?;
         let metadata = file.metadata()?;
-        let mut trailer = vec![0; <D as Digest>::output_size()];
-        let length = metadata.len().saturating_sub(trailer.len() as u64);
-        file.read_exact_at(&mut trailer, length)?;
+        let trailer = vec![0; <D as Digest>::output_size()];
+        let length = size.unwrap_or(metadata.len()).saturating_sub(trailer.len() as u64);
         Ok(Box::new(Self {
             file,
             identity: FileIdentity::from(&metadata),
@@ -112,6 +130,28 @@ impl<D: Digest + Send + 'static> FileReader<D> {
             crc: Crc::new(),
             hasher: None,
         }))
+    }
+
+    /// Blocks.
+    fn read_trailer(&mut self) -> io::Result<()> {
+        self.file.read_exact_at(&mut self.trailer, self.length as u64)
+    }
+
+    async fn follow(path: &Path, size: u64) -> io::Result<bool> {
+        wait_for_size(path, 1).await;
+        let owned = path.to_owned();
+        let opened = blocking::run(move || Self::open_start(&owned, Some(size))).await;
+        let mut reader = opened.map_err(io::Error::other)??;
+        reader.hasher = Some(D::new());
+        for start in (0..reader.length).step_by(STEP_SIZE) {
+            let end = reader.length.min(start + STEP_SIZE);
+            wait_for_size(path, end as u64).await;
+            let step = blocking::run(move || reader.read(start, end).map(|()| reader));
+            reader = step.await.map_err(io::Error::other)??;
+        }
+        wait_for_size(path, size).await;
+        let finish = blocking::run(move || reader.read_trailer().map(|()| reader.finish_hash()));
+        finish.await.map_err(io::Error::other)?
     }
 
     /// Computes the CRC of the whole file, and gives `hasher` all but the trailer.
@@ -156,6 +196,12 @@ impl<D: Digest + Send + 'static> FileReader<D> {
             }
         }
         Ok(())
+    }
+}
+
+async fn wait_for_size(path: &Path, size: u64) {
+    while !tokio::fs::metadata(path).await.is_ok_and(|metadata| metadata.len() >= size) {
+        tokio::time::sleep(FOLLOW_INTERVAL).await;
     }
 }
 

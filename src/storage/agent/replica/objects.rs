@@ -63,17 +63,17 @@ pub(crate) async fn verify_files(
     context: GitContext<'_>,
     format: ObjectFormat,
 ) -> Result<(), RpcError> {
-    verify_files_except(context, format, None).await
+    verify_files_except(context, format, Vec::new()).await
 }
 
-/// Like [`verify_files`], without reading the pack named `checked`.
+/// Like [`verify_files`], without hashing the pack files whose names start as in `checked`.
 pub(crate) async fn verify_files_except(
     context: GitContext<'_>,
     format: ObjectFormat,
-    checked: Option<String>,
+    checked: Vec<String>,
 ) -> Result<(), RpcError> {
     let path = context.repository.to_path_buf();
-    let verify = move || packs::verify_pack_files_except(&path, format, checked.as_deref());
+    let verify = move || packs::verify_pack_files_except(&path, format, &checked);
     let objects = disk::blocking(verify).await?;
     let loose: Vec<String> = objects.loose_paths().cloned().collect();
     verify_loose(context, &loose).await

@@ -454,18 +454,18 @@ pub(crate) fn verify_pack_files(
     repository: &Path,
     format: ObjectFormat,
 ) -> Result<ObjectListing, RpcError> {
-    verify_pack_files_except(repository, format, None)
+    verify_pack_files_except(repository, format, &[])
 }
 
-/// Like [`verify_pack_files`], without hashing the pack named `checked`.
+/// Like [`verify_pack_files`], without hashing the files whose names start as in `checked`.
 pub(super) fn verify_pack_files_except(
     repository: &Path,
     format: ObjectFormat,
-    checked: Option<&str>,
+    checked: &[String],
 ) -> Result<ObjectListing, RpcError> {
     derived::remove_corrupt(repository, format)?;
     let objects = scan(repository)?;
-    let is_due = |name: &str| checked.is_none_or(|stem| !name.starts_with(stem));
+    let is_due = |name: &str| !checked.iter().any(|start| name.starts_with(start));
     for file in &objects.files {
         if !file.path.strip_prefix("objects/pack/").is_some_and(is_due) {
             continue;

@@ -7,6 +7,7 @@ use std::os::fd::AsRawFd as _;
 use std::time::Duration;
 use trued_git::{GitCommand, Transport};
 use trued_model::grant::{Credentials, Endpoint};
+use trued_rpc::ReadPool;
 use trued_rpc::batch::Batches;
 use trued_runtime::mtls::{Identity, PinnedClients, git_pin};
 
@@ -21,6 +22,7 @@ const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) struct PeerConnector {
     clients: PinnedClients,
     pub(crate) batches: Batches,
+    streams: ReadPool,
     /// The certificate and key for git. The file exists only in memory, which keeps the key out of
     /// the storage root and its snapshots.
     pem_file: File,
@@ -34,7 +36,7 @@ impl PeerConnector {
         let clients = PinnedClients::new(identity, |builder| {
             builder.connect_timeout(CONNECT_TIMEOUT).pool_idle_timeout(POOL_IDLE_TIMEOUT)
         });
-        Ok(Self { clients, batches: Batches::default(), pem_file })
+        Ok(Self { clients, batches: Batches::default(), streams: ReadPool::default(), pem_file })
     }
 
     /// Returns the agent's identity, which it also presents as a server.
@@ -45,6 +47,16 @@ impl PeerConnector {
     /// Returns an HTTP client that accepts only `peer`.
     pub(crate) fn client(&self, peer: &Endpoint) -> anyhow::Result<reqwest::Client> {
         self.clients.get(&peer.keys)
+    }
+
+    /// Sends a request of [`Self::client`] on a connection that is cheaper for a long response.
+    pub(crate) async fn stream(
+        &self,
+        peer: &Endpoint,
+        request: reqwest::RequestBuilder,
+    ) -> std::io::Result<reqwest::Response> {
+        let request = request.build().map_err(std::io::Error::other)?;
+        self.streams.send(self.identity(), &peer.keys, request).await.map_err(std::io::Error::other)
     }
 
     /// Makes git present this agent's key and accept only `peer`.

@@ -31,7 +31,7 @@ use crate::{read, repair};
 /// Interval at which a pin is renewed during a transfer. The pin lasts fifteen times as long.
 const PIN_RENEWAL_INTERVAL: Duration = Duration::from_mins(1);
 /// Bytes read at a time from a file that is being sent.
-pub(super) const FILE_CHUNK_SIZE: usize = 128 * 1024;
+pub(super) const FILE_CHUNK_SIZE: usize = 256 * 1024;
 
 pub(super) async fn list_refs(
     agent: Arc<AgentState>,

@@ -121,6 +121,24 @@ async fn copy_drops_a_commit_graph_that_lists_a_missing_commit() {
     assert_connected(&copy.path());
 }
 
+#[tokio::test]
+async fn copy_drops_a_multi_pack_index_that_names_a_missing_pack() {
+    let source = imported().await;
+    let path = source.path();
+    source.repack().await;
+    let main = pack_files(&path, "pack");
+    add_small_packs(&path, 1);
+    git(&path, &["multi-pack-index", "write"], b"");
+    let added = pack_files(&path, "pack").into_iter().find(|pack| !main.contains(pack)).unwrap();
+    crate::disk::remove_files(&["pack", "idx", "rev"].map(|kind| added.with_extension(kind)))
+        .unwrap();
+
+    let copy = TestFileserver::start("fs2").await;
+    copy.replicate_from(&source).await.unwrap();
+    assert!(!copy.path().join("objects/pack/multi-pack-index").exists());
+    assert!(copy.path().join(GRAPH).exists());
+}
+
 /// Returns a source and a replica that has missed a push. The replica also lacks a blob of its
 /// first commit, which only a walk of all history notices.
 async fn stale_pair() -> (TestFileserver, TestFileserver, Checksum) {

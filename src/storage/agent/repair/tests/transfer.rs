@@ -284,6 +284,19 @@ async fn transfers_and_verifies_loose_objects() {
     assert!(third.staging_is_empty());
 }
 
+#[tokio::test]
+async fn large_pack_with_a_flipped_bit_is_not_copied() {
+    let source = TestFileserver::start("fs1").await;
+    source.import(&large(2 << 20)).await.unwrap();
+    let pack = crate::testing::pack_files(&source.path(), "pack").remove(0);
+    let mut bytes = std::fs::read(&pack).unwrap();
+    bytes[1 << 20] ^= 1;
+    std::fs::remove_file(&pack).unwrap();
+    std::fs::write(&pack, bytes).unwrap();
+    let target = TestFileserver::start("fs2").await;
+    assert_eq!(target.replicate_from(&source).await.unwrap_err().code, RpcErrorCode::SourceCorrupt);
+}
+
 /// Adds a commit to `large` whose object `lost` is then deleted.
 fn lose_new_object(repository: &std::path::Path, lost: &str) {
     let run = |arguments: &[&str], input: &str| {
