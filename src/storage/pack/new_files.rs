@@ -66,11 +66,11 @@ pub fn find_new_files<T>(
     let mut search = TreeDiff::new(store);
     // Most pushes have no such file, and pay for one comparison.
     let mut confirmation = None;
-    let others: HashSet<_> = changes.others.iter().filter_map(|tip| search.commit(tip)).collect();
+    let mut others = OtherTips::new(&changes.others, &search);
     let mut found = Vec::new();
     for TipChange { old, new } in &changes.updates {
         let Some(tip) = search.root(new) else { continue };
-        let old = old.clone().or_else(|| search.starting_point(new, &others));
+        let old = old.clone().or_else(|| search.starting_point(new, &mut others));
         let bases = old.iter().chain(&changes.head);
         let nearest = bases.clone().find_map(|base| search.root(base));
         let mut files = search.matching_files(tip, nearest, filter);
@@ -111,6 +111,30 @@ struct ChangedFile {
     id: ObjectId,
 }
 
+/// The values of existing refs.
+struct OtherTips {
+    ids: HashSet<ObjectId>,
+    /// Whether `ids` includes the commits behind tags. Finding them reads an object for every ref.
+    is_peeled: bool,
+}
+
+impl OtherTips {
+    fn new(tips: &[String], diff: &TreeDiff<'_>) -> Self {
+        let ids = tips.iter().filter_map(|tip| parse_id(tip.as_bytes(), diff.reader.hash).ok());
+        Self { ids: ids.collect(), is_peeled: false }
+    }
+
+    fn contains(&mut self, commit: ObjectId, reader: &mut StoreReader<'_>) -> bool {
+        // No tag points to a commit that the push has only just brought.
+        if !self.is_peeled && !self.ids.contains(&commit) && !reader.is_staged(commit) {
+            let peeled = self.ids.iter().filter_map(|id| Some(reader.peel(*id).ok()?.0));
+            self.ids = peeled.collect();
+            self.is_peeled = true;
+        }
+        self.ids.contains(&commit)
+    }
+}
+
 /// Compares trees within one budget.
 struct TreeDiff<'a> {
     reader: StoreReader<'a>,
@@ -137,14 +161,16 @@ impl<'a> TreeDiff<'a> {
     }
 
     /// Follows first parents from `tip` to one of `others`.
-    fn starting_point(&mut self, tip: &str, others: &HashSet<ObjectId>) -> Option<String> {
-        let start = self.commit(tip).filter(|_| !others.is_empty());
-        let first_parent = |id: &ObjectId| {
-            let commit = self.reader.read(*id).ok()?;
-            Commit::parse(&commit.data, self.reader.hash).ok()?.parents.first().copied()
-        };
-        let mut history = std::iter::successors(start, first_parent).take(MAX_COMMITS);
-        history.find(|id| others.contains(id)).map(|id| id.to_string())
+    fn starting_point(&mut self, tip: &str, others: &mut OtherTips) -> Option<String> {
+        let mut id = self.commit(tip).filter(|_| !others.ids.is_empty())?;
+        for _ in 0..MAX_COMMITS {
+            if others.contains(id, &mut self.reader) {
+                return Some(id.to_string());
+            }
+            let commit = self.reader.read(id).ok()?;
+            id = *Commit::parse(&commit.data, self.reader.hash).ok()?.parents.first()?;
+        }
+        None
     }
 
     /// Returns the changed files that pass the filter and that no earlier call returned.

@@ -238,6 +238,14 @@ impl<'a> StoreReader<'a> {
         Ok(self.find_loose_header(id)?.size)
     }
 
+    /// Returns whether the repository itself lacks an object, so that only an added pack can have it.
+    pub(crate) fn is_staged(&mut self, id: ObjectId) -> bool {
+        let ObjectStore { directory, packs, .. } = self.store;
+        let mut own = packs.iter().filter(|pack| pack.path.starts_with(directory));
+        own.all(|pack| matches!(pack.index.find(&id, &mut self.decoder.budget), Ok(None)))
+            && matches!(self.store.find_loose(id), Ok(None))
+    }
+
     fn find_loose_header(&mut self, id: ObjectId) -> Result<LooseHeader, Declined> {
         let file = self.store.find_loose(id)?.ok_or_else(|| Declined::Missing(id.to_string()))?;
         let mut start = Vec::with_capacity(self.decoder.budget.allocate(LOOSE_START_BYTES)?);
