@@ -1,5 +1,6 @@
 //! The absolute URLs in responses.
 
+use std::borrow::Cow;
 use std::fmt;
 use std::sync::Arc;
 
@@ -66,7 +67,7 @@ impl Link {
 
     /// Returns the URL of a route of the same repository.
     pub(super) fn join(&self, route: &str, argument: impl AsRef<[u8]>) -> Self {
-        let path = format!("/{route}/{}", escape(argument.as_ref()));
+        let path = ["/", route, "/", &Cow::from(escape(argument.as_ref()))].concat();
         Self { base: Arc::clone(&self.base), path: path.into(), query: None }
     }
 
@@ -78,7 +79,8 @@ impl Link {
 
 impl fmt::Display for Link {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}{}", self.base, self.path)?;
+        f.write_str(&self.base)?;
+        f.write_str(&self.path)?;
         self.query.as_ref().map_or(Ok(()), |query| write!(f, "?{query}"))
     }
 }

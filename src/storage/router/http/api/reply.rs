@@ -146,19 +146,33 @@ struct ReservingWriter {
     refusal: Option<MemoryError>,
 }
 
+impl ReservingWriter {
+    #[cold]
+    fn grow(&mut self, needed: usize) -> io::Result<()> {
+        let capacity = (needed + needed / 2).max(4096);
+        if let Err(refusal) = self.memory.grow_to(capacity) {
+            self.refusal = Some(refusal);
+            return Err(io::ErrorKind::OutOfMemory.into());
+        }
+        self.buffer.reserve_exact(capacity - self.buffer.len());
+        Ok(())
+    }
+}
+
 impl io::Write for ReservingWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.write_all(bytes).map(|()| bytes.len())
+    }
+
+    /// JSON is written a few bytes at a time.
+    #[inline]
+    fn write_all(&mut self, bytes: &[u8]) -> io::Result<()> {
         let needed = self.buffer.len() + bytes.len();
         if needed > self.buffer.capacity() {
-            let capacity = (needed + needed / 2).max(4096);
-            if let Err(refusal) = self.memory.grow_to(capacity) {
-                self.refusal = Some(refusal);
-                return Err(io::ErrorKind::OutOfMemory.into());
-            }
-            self.buffer.reserve_exact(capacity - self.buffer.len());
+            self.grow(needed)?;
         }
         self.buffer.extend_from_slice(bytes);
-        Ok(bytes.len())
+        Ok(())
     }
 
     fn flush(&mut self) -> io::Result<()> {
