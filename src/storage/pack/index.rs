@@ -126,6 +126,11 @@ impl<'a> Index<'a> {
         Ok(None)
     }
 
+    /// A lookup reads some IDs, and then an offset.
+    pub(crate) fn expect_lookups(&self, count: usize) {
+        self.table.expect_reads(2 * count);
+    }
+
     /// Returns every object with its offset, in the order of the pack.
     pub(crate) fn entries(&self, budget: &mut Budget) -> Result<Vec<(usize, ObjectId)>, Declined> {
         let ids = self.table.read(IDS_START, self.objects() * self.id_len, budget)?;

@@ -2,22 +2,19 @@
 
 mod count;
 mod history;
+mod tree;
 
 use std::io::Write as _;
 
-use gix_hash::ObjectId;
-use gix_object::Kind;
 use serde::{Deserialize, Serialize};
 
-use crate::object::{Mode, parse_id, parse_tree};
+use crate::object::parse_id;
 use crate::store::StoreReader;
-use crate::{Declined, MAX_FILE_BYTES, ObjectStore, require};
+use crate::{Declined, MAX_FILE_BYTES, ObjectStore};
 use history::History;
 
 const MAX_OUTPUT_BYTES: usize = 4 << 20;
 const TOO_LARGE: Declined = Declined::Limit("the size of an answer");
-/// Bounds the stack.
-const MAX_TREE_DEPTH: usize = 256;
 
 /// The `--format` of [`Command::ListCommits`].
 pub const COMMIT_FORMAT: &str =
@@ -69,8 +66,7 @@ pub fn run(store: &mut ObjectStore, command: &Command) -> Result<Vec<u8>, Declin
             out.push(b'\n');
         }
         Command::ListTree { id, is_recursive } => {
-            let depth = is_recursive.then_some(0);
-            list_tree(reader, parse(id)?, b"", depth, &mut out)?;
+            tree::list(reader, parse(id)?, *is_recursive, &mut out)?;
         }
         Command::ListCommits { base, head, skip, count } => {
             let base = base.as_ref().map(parse).transpose()?;
@@ -99,39 +95,4 @@ pub fn run(store: &mut ObjectStore, command: &Command) -> Result<Vec<u8>, Declin
         }
     }
     Ok(out)
-}
-
-/// `depth` is `None` unless subtrees are listed too.
-fn list_tree(
-    reader: &mut StoreReader<'_>,
-    id: ObjectId,
-    prefix: &[u8],
-    depth: Option<usize>,
-    out: &mut Vec<u8>,
-) -> Result<(), Declined> {
-    if depth == Some(MAX_TREE_DEPTH) {
-        return Err(Declined::Limit("the depth of trees"));
-    }
-    let tree = reader.read(id)?;
-    require(tree.kind == Kind::Tree, "an object of another type")?;
-    for entry in parse_tree(&tree.data, reader.hash)? {
-        let id = entry.id.to_owned();
-        let (mode, kind) = match entry.mode {
-            Mode::File if entry.is_executable => ("100755", Kind::Blob),
-            Mode::File => ("100644", Kind::Blob),
-            Mode::Symlink => ("120000", Kind::Blob),
-            Mode::Directory => ("040000", Kind::Tree),
-            Mode::Submodule => ("160000", Kind::Commit),
-        };
-        let size = if kind == Kind::Blob { reader.size(id)?.to_string() } else { "-".to_owned() };
-        write!(out, "{mode} {kind} {id} {size:>7}\t")?;
-        out.extend([prefix, entry.name, b"\0"].concat());
-        if out.len() > MAX_OUTPUT_BYTES {
-            return Err(TOO_LARGE);
-        }
-        if let Some(depth) = depth.filter(|_| kind == Kind::Tree) {
-            list_tree(reader, id, &[prefix, entry.name, b"/"].concat(), Some(depth + 1), out)?;
-        }
-    }
-    Ok(())
 }

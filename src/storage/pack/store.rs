@@ -110,6 +110,13 @@ impl ObjectStore {
         Ok(())
     }
 
+    /// Lets a large index be loaded at once, if so many lookups would cost more.
+    pub(crate) fn expect_lookups(&self, count: usize) {
+        if let Some(largest) = self.packs.iter().max_by_key(|pack| pack.index.objects()) {
+            largest.index.expect_lookups(count);
+        }
+    }
+
     /// Returns a pack that has an object, and the object's offset there.
     fn find_packed(
         &self,

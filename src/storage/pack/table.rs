@@ -49,6 +49,15 @@ impl Table<'_> {
         }
     }
 
+    /// Makes the next read load the file, if `count` more reads would come to that.
+    pub(crate) fn expect_reads(&self, count: usize) {
+        if let Self::Large(large) = self
+            && (large.reads.get() + count) * LOADED_PER_READ > large.len
+        {
+            large.reads.set(large.reads.get() + count);
+        }
+    }
+
     /// Returns all of its bytes.
     #[inline]
     pub(crate) fn load(&self) -> Result<&[u8], Declined> {
