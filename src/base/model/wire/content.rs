@@ -91,6 +91,19 @@ pub struct Paged<T> {
     pub has_more: bool,
 }
 
+/// The most commits that a [`HistoryPage`] counts.
+pub const MAX_SHORT_HISTORY: usize = 1_000;
+
+/// The commits of one [`Page`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HistoryPage {
+    pub items: Vec<Commit>,
+    pub has_more: bool,
+    /// The length of the history without its filter, if it is short and `has_more` is set.
+    #[serde(default)]
+    pub short_length: Option<usize>,
+}
+
 /// What a router asks a replica.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[expect(clippy::large_enum_variant, reason = "a request has one, and nearly always this variant")]
@@ -350,7 +363,7 @@ pub enum Answer {
         changes: Option<Changes>,
     },
     Tag(Box<Tag>),
-    History(Paged<Commit>),
+    History(HistoryPage),
     CommitCount(usize),
     Comparison(Box<Comparison>),
     /// The archive follows.

@@ -17,7 +17,9 @@ use trued_model::placement::Placement;
 use trued_model::push::{RefListing, RefUpdateError, UndoError, UndoOrder, UndoPlan};
 use trued_model::refusal::Refusal;
 use trued_model::simulation::{Scenario, SimulationError, SimulationReport};
-use trued_model::wire::content::{Answer, Commit, ContentQuery, Identity, Paged, RefEntry};
+use trued_model::wire::content::{
+    Answer, Commit, ContentQuery, HistoryPage, Identity, Paged, RefEntry,
+};
 use trued_model::wire::push::{RefCommand, RefName};
 use trued_model::write_gate::{Permit, RefWrite};
 use trued_replication::creation::RepositoryCreator;
@@ -84,7 +86,11 @@ fn sample_answer(query: &ContentQuery) -> Answer {
                 author,
                 message: "<i>Fix it\n\nDetails".to_owned(),
             };
-            Answer::History(Paged { items: vec![commit], has_more: false })
+            Answer::History(HistoryPage {
+                items: vec![commit],
+                has_more: false,
+                short_length: None,
+            })
         }
     }
 }

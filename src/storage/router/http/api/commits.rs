@@ -16,7 +16,7 @@ use super::placeholders::{
     CommitPlaceholders, ComparisonPlaceholders, GitCommitPlaceholders, ParentPlaceholders,
 };
 use super::reply::{self, DIFF_TYPE, Reply};
-use super::request::{ApiRequest, DEFAULT_PAGE_SIZE, MAX_COUNTED, Media, Rest, asks_for_count};
+use super::request::{ApiRequest, DEFAULT_PAGE_SIZE, Media, Rest, asks_for_count};
 use super::routes::{Payload, Route};
 use super::{dates, inputs};
 use crate::service::ContentError;
@@ -356,33 +356,28 @@ async fn list(context: Context) -> Result<Reply, ContentError> {
         }
         Err(error) => return Err(error),
     };
-    let total = if history.has_more { total(&context, page).await? } else { None };
+    let total =
+        if history.has_more { total(&context, page, history.short_length).await? } else { None };
     let commits: Vec<_> =
         history.items.into_iter().map(|commit| CommitJson::new(&context.url, commit)).collect();
     context.json_page(&commits, page, Rest::new(history.has_more, total))
 }
 
 /// Returns the length of the requested history, if the client asks for it or counting is cheap.
-async fn total(context: &Context, page: Page) -> Result<Option<usize>, ContentError> {
-    let filter = history_filter(&context.request)?;
-    if !asks_for_count(page) {
-        // With a filter, git might walk the whole history whatever the limit.
-        let all = count_commits(context, HistoryFilter::default(), Some(MAX_COUNTED + 1)).await?;
-        let all = all.filter(|all| *all <= MAX_COUNTED);
-        if all.is_none() || filter == HistoryFilter::default() {
-            return Ok(all);
-        }
-    }
-    count_commits(context, filter, None).await
-}
-
 /// Returns `None` if counting exceeds the time limit.
-async fn count_commits(
+async fn total(
     context: &Context,
-    filter: HistoryFilter,
-    limit: Option<usize>,
+    page: Page,
+    short_length: Option<usize>,
 ) -> Result<Option<usize>, ContentError> {
-    let query = ObjectQuery::CommitCount { commit: context.request.revision("sha"), filter, limit };
+    let filter = history_filter(&context.request)?;
+    match short_length {
+        Some(length) if filter == HistoryFilter::default() => return Ok(Some(length)),
+        None if !asks_for_count(page) => return Ok(None),
+        Some(_) | None => {}
+    }
+    let commit = context.request.revision("sha");
+    let query = ObjectQuery::CommitCount { commit, filter, limit: None };
     match context.ask(ContentQuery::Objects(query)).await {
         Ok(Answer::CommitCount(count)) => Ok(Some(count)),
         Ok(_) => Err(unexpected_answer()),

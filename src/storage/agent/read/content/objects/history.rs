@@ -5,7 +5,8 @@ use std::os::unix::ffi::OsStringExt as _;
 
 use trued_model::Timestamp;
 use trued_model::wire::content::{
-    Answer, Commit, Comparison, HistoryFilter, Identity, Missing, Page, Paged,
+    Answer, Commit, Comparison, HistoryFilter, HistoryPage, Identity, MAX_SHORT_HISTORY, Missing,
+    Page, Paged,
 };
 use trued_pack::plumbing::{COMMIT_FORMAT, Command};
 
@@ -59,14 +60,22 @@ pub(super) async fn log(
     id: &str,
     filter: &HistoryFilter,
     page: Page,
-) -> Result<Paged<Commit>, Stop> {
+) -> Result<HistoryPage, Stop> {
     let selection = match select(id, filter) {
-        None => return Ok(paged(Vec::new(), page)),
+        None => return Ok(HistoryPage { items: Vec::new(), has_more: false, short_length: None }),
         Some(_) if *filter == HistoryFilter::default() => Selection::Range { base: None, head: id },
         Some(arguments) => Selection::Filtered(arguments),
     };
     let commits = list(context, budget, page.skip, page_size(page) + 1, selection).await?;
-    Ok(paged(commits, page))
+    let Paged { items, has_more } = paged(commits, page);
+    let mut short_length = None;
+    if has_more {
+        // With a filter, git might walk the whole history whatever the limit.
+        let all = HistoryFilter::default();
+        let length = count_commits(context, id, &all, Some(MAX_SHORT_HISTORY + 1)).await?;
+        short_length = (length <= MAX_SHORT_HISTORY).then_some(length);
+    }
+    Ok(HistoryPage { items, has_more, short_length })
 }
 
 pub(super) async fn count_commits(
@@ -260,6 +269,10 @@ async fn read_name(git: &mut Process) -> Result<String, QueryError> {
 
 /// Cuts `text` so that it takes at most `max_len` bytes in JSON.
 fn shorten(text: &mut String, max_len: usize) {
+    // An escape takes at most six bytes.
+    if text.len() * 6 <= max_len {
+        return;
+    }
     let mut len = 0;
     let excess = text.char_indices().find(|(_, character)| {
         len += match character {
