@@ -5,6 +5,9 @@
 //! flag. For example, `--url` is always the API, and an agent's address is `--agent-url`.
 
 mod blank;
+mod time;
+
+pub(crate) use time::parse_past_time;
 
 use crate::failure::CliError;
 use clap::{Args, Parser, ValueEnum};
@@ -14,7 +17,6 @@ use std::time::Duration;
 use trued_api_types::MAX_REPLICATION_FACTOR;
 use trued_model::Timestamp;
 use trued_model::settings::value;
-use trued_runtime::clock;
 use trued_runtime::telemetry::LogFormat;
 
 pub(crate) const DEFAULT_DATA_DIRECTORY: &str = "./trued-data";
@@ -76,8 +78,8 @@ impl ChangeArgs {
 #[derive(Debug, Clone, Copy, Args)]
 #[group(id = "end", multiple = false)]
 pub(crate) struct EndArgs {
-    /// End time, such as 2026-03-01T08:00:00Z.
-    #[arg(long, value_name = "TIME", value_parser = parse_timestamp)]
+    /// End time, such as 'tomorrow 08:00' or 2026-03-01T08:00:00Z.
+    #[arg(long, value_name = "TIME", value_parser = time::parse_future_time)]
     pub until: Option<Timestamp>,
     /// Duration, such as 2h.
     #[arg(long = "for", value_name = "DURATION", value_parser = value::duration)]
@@ -135,21 +137,6 @@ pub(crate) fn validate_size(text: &str) -> Result<String, String> {
 
 pub(crate) fn validate_schedule(text: &str) -> Result<String, String> {
     value::schedule(text).map(|_| text.to_owned())
-}
-
-pub(crate) fn parse_timestamp(text: &str) -> Result<Timestamp, &'static str> {
-    let time = chrono::DateTime::parse_from_rfc3339(text)
-        .map_err(|_| "expected an RFC 3339 timestamp such as 2026-03-01T08:00:00Z")?;
-    Ok(Timestamp::from_millis(time.timestamp_millis()))
-}
-
-/// Value parser for a time given as an age, such as `2h`, or as an RFC 3339 timestamp.
-pub(crate) fn parse_past_time(text: &str) -> Result<Timestamp, &'static str> {
-    if let Ok(age) = value::duration(text) {
-        return Ok(clock::now() - age);
-    }
-    parse_timestamp(text)
-        .map_err(|_| "expected an age such as 2h, or a timestamp such as 2026-03-01T08:00:00Z")
 }
 
 /// Parses a replication factor and checks its range before any request is sent.

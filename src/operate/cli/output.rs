@@ -95,7 +95,7 @@ fn wide_table(node: &OrderedJson) -> String {
     let FlatTable { names, mut rows } = node.to_table();
     for row in &mut rows {
         for (name, cell) in names.iter().zip(row) {
-            if is_timestamp_field(name)
+            if names_time(name)
                 && let Ok(millis) = cell.parse()
             {
                 *cell = format_utc(Timestamp::from_millis(millis));
@@ -108,10 +108,12 @@ fn wide_table(node: &OrderedJson) -> String {
     table(&columns, rows)
 }
 
-/// Timestamps are plain integers in JSON, so only the name of a field identifies one.
-fn is_timestamp_field(dotted_name: &str) -> bool {
-    let name = dotted_name.rsplit('.').next().unwrap_or_default();
-    name.ends_with("_at") || matches!(name, "now" | "since" | "until" | "health_since")
+/// Times are plain integers in JSON and SQL, so only the name of a field or column identifies one.
+pub fn names_time(name: &str) -> bool {
+    const LAST_WORDS: [&str; 9] =
+        ["at", "since", "until", "now", "time", "date", "minute", "hour", "day"];
+    let mut words = name.rsplit(|ch: char| !ch.is_alphanumeric()).filter(|word| !word.is_empty());
+    words.next().is_some_and(|last| LAST_WORDS.contains(&last)) && words.next() != Some("per")
 }
 
 pub fn table(columns: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> String {

@@ -10,9 +10,11 @@ use serde_json::Value as Json;
 use std::fmt::Write as _;
 use std::fs::File;
 use std::io::Read;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use trued_api_types::{DEFAULT_QUERY_ROWS, ListViews, QueryRequest, RunQuery};
 use trued_goals::file::MAX_FILE_BYTES;
+use trued_model::Timestamp;
 use trued_model::query::{PublishedView, QueryResult};
 
 const LINE_WIDTH: usize = 100;
@@ -55,7 +57,7 @@ pub async fn run(global: &GlobalArgs, args: SqlArgs) -> anyhow::Result<Exit> {
             let columns: Vec<_> =
                 result.columns.iter().map(|name| output::single_line(name)).collect();
             let columns: Vec<_> = columns.iter().map(String::as_str).collect();
-            output::line(&output::table(&columns, cells(&result, "NULL")));
+            output::line(&output::table(&columns, cells(&with_dates(&result), "NULL")));
         }
         OutputFormat::Csv => output::line(&output::csv(&result.columns, &cells(&result, ""))?),
         OutputFormat::Json => output::print_value(global.output, &result, String::new)?,
@@ -84,6 +86,24 @@ fn read_query(path: &Path) -> Result<String, CliError> {
     text.map_err(|error| CliError::usage(format!("cannot read {}: {error}", path.display())))
 }
 
+/// Replaces the times with dates. SQL has one type for them and for other numbers, so both the name
+/// of the column and the value must suggest a time.
+fn with_dates(result: &QueryResult) -> QueryResult {
+    // From 2001 to 2128.
+    const PLAUSIBLE: Range<i64> = 1_000_000_000_000..5_000_000_000_000;
+    let mut result = result.clone();
+    for row in &mut result.rows {
+        for (value, _) in
+            row.iter_mut().zip(&result.columns).filter(|(_, name)| output::names_time(name))
+        {
+            if let Some(millis) = value.as_i64().filter(|millis| PLAUSIBLE.contains(millis)) {
+                *value = output::format_utc(Timestamp::from_millis(millis)).into();
+            }
+        }
+    }
+    result
+}
+
 fn cells(result: &QueryResult, null: &str) -> Vec<Vec<String>> {
     let cell = |value: &Json| match value {
         Json::Null => null.to_owned(),
@@ -107,4 +127,23 @@ fn format_views(views: &[PublishedView]) -> String {
         let _ = writeln!(text, "{name}: {description}{note}\n{columns}");
     }
     text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_times_become_dates() {
+        let columns = ["closed_at", "max(since)", "scrubbed_at", "bytes", "bytes_per_day"];
+        let time = 1_772_352_000_000_i64;
+        let result = QueryResult {
+            columns: columns.map(str::to_owned).to_vec(),
+            rows: vec![[time, time, 0, time, time].map(Json::from).to_vec()],
+            truncated: false,
+        };
+        let date = "2026-03-01 08:00:00Z";
+        let size = "1772352000000";
+        assert_eq!(cells(&with_dates(&result), ""), [[date, date, "0", size, size]]);
+    }
 }

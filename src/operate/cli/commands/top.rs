@@ -30,7 +30,7 @@ pub struct TopArgs {
     /// Rank by cpu, bytes, requests or wait.
     #[arg(long, default_value = "cpu", value_name = "KEY")]
     pub sort: TrafficSort,
-    /// Start of the period: an age of at most 1d, or an RFC 3339 timestamp.
+    /// Start of the period, at most a day ago, such as 2h or 08:00.
     /// It is rounded down to a whole minute.
     #[arg(long, default_value = "5m", value_parser = parse_age, value_name = "TIME")]
     pub since: Millis,

@@ -2,7 +2,7 @@
 
 use super::{BackupSourceArgs, local, remote};
 use crate::args::{
-    ChangeArgs, GlobalArgs, OutputFormat, parse_replication_factor, parse_timestamp,
+    ChangeArgs, GlobalArgs, OutputFormat, parse_past_time, parse_replication_factor,
 };
 use crate::failure::Exit;
 use crate::output;
@@ -37,7 +37,7 @@ pub struct RestoreArgs {
     /// Restore this backup point instead of the newest.
     #[arg(long, value_name = "POINT", conflicts_with = "at")]
     pub point: Option<PointId>,
-    /// Restore the last backup point up to this time, such as 2026-03-01T08:00:00Z.
+    /// Restore the last backup point up to this time, such as yesterday or 2026-03-01T08:00:00Z.
     #[arg(long, value_name = "TIME", value_parser = parse_end_of_second)]
     pub at: Option<Timestamp>,
     /// Name of the restored repository. Defaults to NAME.
@@ -65,7 +65,7 @@ pub struct RestoreArgs {
 
 /// Rounds up, so that the time that a listing shows for a point selects that point.
 fn parse_end_of_second(text: &str) -> Result<Timestamp, &'static str> {
-    let second = parse_timestamp(text)?.floor(Duration::from_secs(1));
+    let second = parse_past_time(text)?.floor(Duration::from_secs(1));
     Ok(second + Duration::from_millis(999))
 }
 

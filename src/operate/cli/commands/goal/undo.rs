@@ -13,7 +13,7 @@ use trued_model::humanize::format_count;
 pub struct UndoArgs {
     /// The goal, which may have been removed.
     goal: String,
-    /// Only repairs from this time on: an age such as 2h, or an RFC 3339 timestamp.
+    /// Only repairs from this time on, such as 2h, yesterday or 2026-03-01T08:00:00Z.
     #[arg(long, value_parser = parse_past_time, value_name = "TIME")]
     since: Option<Timestamp>,
     #[command(flatten)]
