@@ -95,6 +95,19 @@ CREATE VIEW due_backups AS
             FROM tombstones
            WHERE backup_due_since IS NOT NULL) AS due;
 
+-- From migrations/0330_history.sql.
+CREATE VIEW events AS
+  SELECT at, ended_at, COALESCE(ended_at, (SELECT now FROM clock)) - at AS duration_ms,
+         kind, subject, event, CAST(NULL AS TEXT) AS actor,
+         CASE WHEN kind = 'repair' THEN succeeded || ' succeeded, ' || failed || ' failed'
+              ELSE message END AS message
+    FROM event_log
+   UNION ALL
+  SELECT at, at, CAST(0 AS BIGINT), CAST('action' AS TEXT), subject, action, actor,
+         COALESCE(reason, '')
+    FROM audit_log
+   WHERE action NOT IN ('breaker.hold', 'breaker.clear');
+
 -- From migrations/0100_baseline/views.sql.
 -- Chains that may be deleted: those with a newer verified chain, and those of removed repositories.
 CREATE VIEW expirable_backup_chains AS

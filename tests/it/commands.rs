@@ -84,6 +84,7 @@ const COMMANDS: &[(&str, &str, i32)] = &[
     ("component revoke", "w-8 --reason x --yes", 0),
     ("component revoke", "worker --reason x --yes --dry-run", 1),
     ("audit", "", 0),
+    ("events", "--since yesterday", 0),
     ("token create", "ann --role viewer", 0),
     ("token list", "", 0),
     ("token revoke", "ann --reason x", 0),

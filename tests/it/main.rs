@@ -50,6 +50,7 @@ mod goal_edits;
 mod guides;
 mod heal;
 mod health;
+mod history;
 mod journal;
 mod key_rotation;
 mod large;

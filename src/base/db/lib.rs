@@ -37,6 +37,7 @@ pub mod clock_state;
 pub mod description;
 pub mod engine;
 pub mod error;
+pub mod events;
 mod pack_stats;
 pub mod policy;
 pub mod rebuild;

@@ -32,6 +32,7 @@ mod concurrency;
 mod dashboards;
 mod description;
 mod drains;
+mod events;
 mod expiry;
 mod findings;
 mod floods;

@@ -1,10 +1,23 @@
-//! The events that webhooks get.
+//! The events that the history records, and those that webhooks get.
 
 use crate::goal::Severity;
 use crate::humanize::is_bidi_override;
 use crate::id::RepositoryId;
 use crate::{Timestamp, keyword_enum};
 use serde::{Deserialize, Serialize};
+
+keyword_enum!(
+    /// What the subject of an event in the history is.
+    EventKind, "kind of event" {
+        Health = "health",
+        Fileserver = "fileserver",
+        Breaker = "breaker",
+        Goal = "goal",
+        Repair = "repair",
+        /// Whatever an entry of the audit log has changed.
+        Action = "action",
+    }
+);
 
 keyword_enum!(
     /// The kinds of event that a webhook can deliver.

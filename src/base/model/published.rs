@@ -34,6 +34,7 @@ const fn internal(name: &'static str, columns: Columns, description: &'static st
 
 /// The stable relations, then the others. None may contain a secret.
 pub const PUBLISHED: &[Relation] = &[
+    stable("backlog_history", NONE, "The backlog and the impaired repositories, per minute"),
     stable("backup_details", REPOSITORY, "Backup chains with their last point and trial restore"),
     stable(
         "candidate_redundancy",
@@ -44,6 +45,7 @@ pub const PUBLISHED: &[Relation] = &[
     stable("countable_replicas", REPLICA, "Replicas that count towards the factor"),
     stable("due_backups", REPOSITORY, "Repositories whose backup is out of date"),
     stable("evaluations", NONE, "Past evaluations of goals"),
+    stable("events", NONE, "Outages, changes of health, repairs and operators' actions"),
     stable("expired_objects", REPLICA, "Replicas that may store expired unreachable objects"),
     stable("failure_domains", FILESERVER, "The zone or rack that can fail with a fileserver"),
     stable("features", NONE, "Optional features in use"),
@@ -96,6 +98,7 @@ pub const PUBLISHED: &[Relation] = &[
     internal("clock", NONE, "The database's current time"),
     internal("counters", NONE, "Row counts and the position of the background scan"),
     internal("destructive_actions", REPOSITORY, "Charges to a goal's budget, and raised factors"),
+    internal("event_log", NONE, "The table behind events, without the actions"),
     internal("exceptions", NONE, "Pauses, mutes, quotas, debug rules and temporary limits"),
     internal("expirable_backup_chains", REPOSITORY, "Backup chains that may be deleted"),
     internal("explained_findings", REPLICA, "Findings with their own or their queue's deferral"),

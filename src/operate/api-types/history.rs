@@ -1,10 +1,12 @@
-//! API types for finished attempts, pushes and the audit log.
+//! API types for events, finished attempts, pushes and the audit log.
 
 use crate::operation::operations;
 use crate::{HistoryQuery, RefChange};
 use serde::{Deserialize, Serialize};
+use trued_db::report::events::EventRow;
 use trued_db::report::rows::{AttemptRow, PushState};
 use trued_model::Timestamp;
+use trued_model::event::EventKind;
 use trued_model::id::RepositoryId;
 use utoipa::ToSchema;
 
@@ -19,6 +21,16 @@ operations! {
         role: Viewer,
         request: Query<AuditQuery>,
         response: AuditList,
+    }
+
+    ListEvents {
+        id: "events_list",
+        summary: "List the fleet's history, newest first",
+        method: Get,
+        path: "/events",
+        role: Viewer,
+        request: Query<EventQuery>,
+        response: EventList,
     }
 
     ListFinishedAttempts {
@@ -72,6 +84,36 @@ operations! {
     }
 }
 
+pub const DEFAULT_EVENTS: u16 = 100;
+pub const MAX_EVENTS: u16 = 10_000;
+
+/// Selects events of the fleet's history.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct EventQuery {
+    /// Return only events that lasted until this time or later, in Unix milliseconds.
+    pub since: Option<Timestamp>,
+    /// Return only events that began before this time, in Unix milliseconds.
+    pub until: Option<Timestamp>,
+    /// Return only events of this kind.
+    pub kind: Option<EventKind>,
+    /// Return only the events of the subject with this name.
+    pub subject: Option<String>,
+    /// Maximum number of events: 100 by default, and at most 10,000.
+    pub limit: Option<u16>,
+}
+
+/// Events of the fleet's history.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct EventList {
+    /// Time of the request.
+    pub now: Timestamp,
+    /// Events, from the latest start backwards.
+    pub events: Vec<EventRow>,
+    /// Whether the limit left out earlier events.
+    pub truncated: bool,
+}
+
 /// A page of finished attempts.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct FinishedAttemptList {
@@ -111,6 +153,10 @@ pub struct PushDetails {
     pub router: String,
     /// The user who pushed, or the operator who changed the refs.
     pub pusher: String,
+    /// The client's IP address; null for an operator's change or a mirror's pull.
+    pub address: Option<String>,
+    /// The name of the client's Git token, or the fingerprint of its SSH key, if it used one.
+    pub credential: Option<String>,
     /// The component that recovered it, if its router did not close it.
     pub recovered_by: Option<String>,
     /// Why the push needs manual recovery; null if it does not.

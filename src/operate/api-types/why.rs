@@ -3,6 +3,8 @@
 use crate::operation::operations;
 use crate::{DrainDetails, FileserverDetails, GoalPause, RepositoryDetails};
 use serde::{Deserialize, Serialize};
+use trued_db::report::events::EventRow;
+use trued_db::report::replica_gaps::ReplicaGap;
 use trued_db::report::rows::{AttemptRow, BacklogRow, ClosedFindingRow, InventoryDriftRow};
 use trued_model::Timestamp;
 use trued_model::goal::GoalState;
@@ -54,6 +56,12 @@ pub struct SubjectReport {
     pub attempts: Vec<AttemptRow>,
     /// Closed findings, newest first.
     pub closed: Vec<ClosedFindingRow>,
+    /// The periods in which the repository lacked a replica, newest first.
+    #[serde(default)]
+    pub gaps: Vec<ReplicaGap>,
+    /// The latest events of the repository or fileserver, newest first.
+    #[serde(default)]
+    pub events: Vec<EventRow>,
 }
 
 /// One goal's result for a subject.

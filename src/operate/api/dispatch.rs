@@ -90,6 +90,7 @@ pub(crate) fn endpoints() -> Vec<Endpoint> {
         }
         HistoryOperation {
             ListAuditLog => audit_log::list,
+            ListEvents => trued_admin::monitoring::events::list,
             ListFinishedAttempts => work::ended,
             ListRepositoryPushes => push_log::list,
             ListPushes => push_log::list_all,

@@ -9,6 +9,7 @@ mod branch_rule;
 mod component;
 mod config;
 mod daemon;
+mod events;
 mod exception;
 mod fileserver;
 mod generate;
@@ -47,7 +48,7 @@ const GROUPS: &[(&str, &[&str])] = &[
         "Everyday commands",
         &["status", "why", "repo", "fileserver", "goal", "sql", "plan", "apply", "backlog", "up"],
     ),
-    ("Monitor the fleet", &["top", "audit"]),
+    ("Monitor the fleet", &["events", "top", "audit"]),
     ("Control repairs", &["policy", "exception"]),
     ("Copy and recover data", &["mirror", "backup", "inventory"]),
     ("Manage access", &["token", "ssh-key", "branch-rule"]),
@@ -86,6 +87,8 @@ pub enum Command {
     Inventory(inventory::InventoryCommand),
     /// Manage controllers, workers and routers, and rotate keys.
     Component(component::ComponentCommand),
+    /// Show what happened: outages, changes of health, repairs and actions.
+    Events(events::EventsArgs),
     /// Show the audit log.
     Audit(audit::AuditArgs),
     /// Manage the tokens of API clients, Git clients and joining components.
@@ -245,6 +248,7 @@ pub async fn run(arguments: Arguments) -> anyhow::Result<Exit> {
         Command::Migrate(args) => migrate::run(&global, args).await,
         Command::Inventory(args) => Box::pin(inventory::run(&global, args)).await,
         Command::Component(args) => component::run(&global, args).await,
+        Command::Events(args) => events::run(&global, args).await,
         Command::Audit(args) => audit::run(&global, args).await,
         Command::Token(args) => token::run(&global, args).await,
         Command::SshKey(args) => ssh_key::run(&global, args).await,
@@ -397,16 +401,17 @@ mod tests {
     }
 
     #[test]
-    fn durations_need_a_unit_and_timestamps_need_rfc_3339() {
+    fn durations_need_a_unit_and_times_must_be_unambiguous() {
         let pause = |flag: &str| parse(&format!("trued exception pause x --reason y {flag}"));
         assert!(pause("--for 4h").is_ok() && pause("--until 2026-12-20T23:00:00+01:00").is_ok());
         for duration in ["4", "4H", "4hours"] {
             assert!(pause(&format!("--for {duration}")).is_err(), "{duration}");
         }
-        for timestamp in ["23:00", "tomorrow", "2026-12-24", "2026-12-20T23:00:00"] {
-            let error = pause(&format!("--until {timestamp}")).unwrap_err().to_string();
-            assert!(error.contains("expected an RFC 3339 timestamp"), "{error}");
+        for time in ["23:00", "tomorrow", "2026-12-24", "2026-12-20T23:00:00"] {
+            assert!(pause(&format!("--until {time}")).is_ok(), "{time}");
         }
+        let error = pause("--until 07/01/2027").unwrap_err().to_string();
+        assert!(error.contains("expected a time such as"), "{error}");
     }
 
     #[test]

@@ -124,9 +124,9 @@ settings_section! {
     /// The `[retention]` section.
     #[derive(Copy)]
     pub struct RetentionSettings {
-        /// Retention of finished attempts and closed findings. At least two hours are always kept,
-        /// because limits depend on the last hour. Evaluations are kept for at most 30 days, and
-        /// successful checks, repacks and backups for at most 3 days.
+        /// Retention of events, the backlog's history, finished attempts and closed findings. Two
+        /// hours of attempts are always kept, because limits depend on the last hour. Evaluations
+        /// are kept for at most 30 days, and successful checks, repacks and backups for at most 3.
         #[format(duration())]
         history: Duration = 90 * DAY,
 

@@ -245,7 +245,7 @@ impl<'a> StoreReader<'a> {
         Ok(self.find_loose_header(id)?.size)
     }
 
-    /// Returns whether the repository itself lacks an object, so that only an added pack can have it.
+    /// Returns whether the repository lacks an object, so that only an added pack can have it.
     pub(crate) fn is_staged(&mut self, id: ObjectId) -> bool {
         let ObjectStore { directory, packs, .. } = self.store;
         let mut own = packs.iter().filter(|pack| pack.path.starts_with(directory));

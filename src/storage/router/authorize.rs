@@ -303,6 +303,22 @@ impl Authorizer {
         }
     }
 
+    /// Returns the name of a Git token, or the fingerprint of an SSH key.
+    pub(crate) async fn credential_name(
+        &self,
+        credentials: &ClientCredentials,
+        address: IpAddr,
+    ) -> Option<String> {
+        if let ClientCredentials::Ssh(identity) = credentials {
+            return Some(identity.fingerprint().to_owned());
+        }
+        let secret = token_secret(Some(credentials))?;
+        match self.tokens.as_ref()?.verify(secret, Access::Read, address).await {
+            CredentialStatus::Valid(token) => token.token_name.clone(),
+            CredentialStatus::Invalid | CredentialStatus::Unverifiable => None,
+        }
+    }
+
     /// Returns patterns that match exactly the repositories that the client may read, or `None` if
     /// only [`Self::authorize`] can tell: a forge decides, or the credentials are not verified.
     pub async fn readable_patterns(

@@ -14,6 +14,9 @@ pub(crate) const USAGE_UPDATE_INTERVAL: Duration = Duration::from_mins(10);
 pub struct ValidCredential {
     /// The user recorded for pushes.
     pub user_name: String,
+    /// `None` for an SSH key.
+    #[sqlx(skip)]
+    pub token_name: Option<String>,
     pub permissions: Json<Permissions>,
     /// Time until expiry by the database clock, or `None` if it is valid until revoked.
     pub remaining: Option<Millis>,

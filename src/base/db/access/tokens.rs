@@ -205,7 +205,14 @@ pub async fn authenticate_git(db: &Database, hash: &[u8]) -> Result<Option<Valid
     let usage_outdated = token.is_usage_outdated();
     let GitScope { user, read, write, admin } = token.scope.0;
     let permissions = Json(Permissions { read, write, admin });
-    Ok(Some(ValidCredential { user_name: user, permissions, remaining, usage_outdated }))
+    let token_name = Some(token.name);
+    Ok(Some(ValidCredential {
+        user_name: user,
+        token_name,
+        permissions,
+        remaining,
+        usage_outdated,
+    }))
 }
 
 pub async fn record_use(db: &Database, kind: TokenKind, hash: &[u8]) -> Result<()> {

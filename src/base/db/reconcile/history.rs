@@ -22,6 +22,8 @@ pub enum HistoryTable {
     Evaluations,
     Pushes,
     Audit,
+    Events,
+    BacklogMinutes,
     /// Reports from observers that have stopped reporting.
     Observations,
     /// Per-minute traffic totals.
@@ -38,13 +40,15 @@ pub enum HistoryTable {
 }
 
 impl HistoryTable {
-    pub const ALL: [Self; 15] = [
+    pub const ALL: [Self; 17] = [
         Self::Findings,
         Self::Attempts,
         Self::DestructiveActions,
         Self::Evaluations,
         Self::Pushes,
         Self::Audit,
+        Self::Events,
+        Self::BacklogMinutes,
         Self::Observations,
         Self::Traffic,
         Self::RequestMinutes,
@@ -64,6 +68,8 @@ impl HistoryTable {
             Self::Evaluations => "evaluations",
             Self::Pushes => "closed pushes",
             Self::Audit => "audit log entries",
+            Self::Events => "events",
+            Self::BacklogMinutes => "backlog samples",
             Self::Observations => "observations",
             Self::Traffic => "traffic totals",
             Self::RequestMinutes => "request counts",
@@ -107,6 +113,8 @@ const fn expiry_statement(history: HistoryTable) -> &'static str {
         HistoryTable::Evaluations => EXPIRE_EVALUATIONS,
         HistoryTable::Pushes => EXPIRE_PUSHES,
         HistoryTable::Audit => EXPIRE_AUDIT,
+        HistoryTable::Events => EXPIRE_EVENTS,
+        HistoryTable::BacklogMinutes => EXPIRE_BACKLOG_MINUTES,
         HistoryTable::Observations => EXPIRE_OBSERVATIONS,
         HistoryTable::Traffic => EXPIRE_TRAFFIC,
         HistoryTable::RequestMinutes => EXPIRE_REQUEST_MINUTES,
@@ -189,6 +197,22 @@ const EXPIRE_AUDIT: &str = r"/* history::audit */
                            ORDER BY id
                            LIMIT $2) AS head
                    WHERE at < $1 AND latest < $1)";
+
+const EXPIRE_EVENTS: &str = r"/* history::events */
+    DELETE FROM event_log
+     WHERE id IN (SELECT id
+                    FROM event_log
+                   WHERE ended_at < $1
+                   ORDER BY ended_at
+                   LIMIT $2)";
+
+const EXPIRE_BACKLOG_MINUTES: &str = r"/* history::backlog_minutes */
+    DELETE FROM backlog_history
+     WHERE minute IN (SELECT minute
+                        FROM backlog_history
+                       WHERE minute < $1
+                       ORDER BY minute
+                       LIMIT $2)";
 
 /// The table is small: one row per observer and fileserver.
 const EXPIRE_OBSERVATIONS: &str = r"/* history::observations */

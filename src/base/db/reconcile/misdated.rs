@@ -77,7 +77,7 @@ const MIN_IDLE_GAP: Duration = Duration::from_hours(24);
 const EVENTS: &[TimeColumns] = &[
     times("components", "0", &["created_at", "started_at", "seen_at", "revoked_at"]),
     times("components", "0", &["saturated_at", "failing_at", "key_error_at"]),
-    times("components", "0", &["certificate_seen_at"]),
+    times("components", "0", &["certificate_seen_at", "noted_at"]),
     times("fileservers", "0", &["seen_at", "root_changed_at", "lost_at"]),
     times("fileservers", "0", &["drain_since", "drain_moved_at"]),
     times("scanned_fileservers", "0", &["scanned_at"]),
@@ -97,6 +97,7 @@ const EVENTS: &[TimeColumns] = &[
     times("fleet_settings", "0", &["backup_store_since", "lfs_suspect_since"]),
     times("attempt_history", "id", &["queued_at", "started_at", "finished_at"]),
     times("finding_history", "id", &["opened_at", "closed_at"]),
+    times("event_log", "id", &["at", "ended_at"]),
     times("evaluations", "id", &["started_at"]),
     times("imports", "id", &["active_at", "created_at"]),
     times("backup_chains", "id", &["verified_at"]),

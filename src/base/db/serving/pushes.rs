@@ -112,8 +112,19 @@ impl PushReplica {
 pub struct PushEntry<'a> {
     /// The user who pushed, or the operator who changed the refs.
     pub pusher: &'a str,
+    /// `None` unless a Git client or a client of the content API pushed.
+    #[serde(flatten)]
+    pub origin: Option<&'a PushOrigin>,
     /// The accepted ref updates.
     pub commands: &'a [RefCommand],
+}
+
+/// Where a push came from.
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
+pub struct PushOrigin {
+    pub address: std::net::IpAddr,
+    /// The name of the Git token, or the fingerprint of the SSH key.
+    pub credential: Option<String>,
 }
 
 #[derive(Debug, Clone)]
@@ -257,8 +268,8 @@ async fn insert(
         r"/* pushes::open */
           INSERT INTO pushes
                  (repository_id, state, base_version, epoch, router, commands, new_checksum,
-                  checksum_key, voters, opened_at, lease_until, pusher)
-          SELECT $1, 'open', $2, $3, $4, $5, $6, $7, $8, now, now + $9, $10
+                  checksum_key, voters, opened_at, lease_until, pusher, address, credential)
+          SELECT $1, 'open', $2, $3, $4, $5, $6, $7, $8, now, now + $9, $10, $11, $12
             FROM clock
           RETURNING id",
     )
@@ -272,6 +283,8 @@ async fn insert(
     .bind(Json(voters))
     .bind(Millis::from(request.lease))
     .bind(request.push.pusher)
+    .bind(request.push.origin.map(|origin| origin.address.to_string()))
+    .bind(request.push.origin.and_then(|origin| origin.credential.as_deref()))
     .scalar()
     .await
 }
@@ -281,10 +294,11 @@ async fn insert_batched(tx: &mut Tx, open_id: i64, batched: &[PushEntry<'_>]) ->
     let sql = r"/* pushes::insert_batched */
         INSERT INTO pushes
                (repository_id, state, base_version, epoch, router, voters, opened_at,
-                lease_until, pusher, commands)
+                lease_until, pusher, address, credential, commands)
         SELECT u.repository_id, 'batched', u.base_version, u.epoch, u.router, u.voters,
-               u.opened_at, u.lease_until, e.pusher, e.commands
-          FROM pushes u, {ROWS $2 AS e (pusher TEXT, commands JSONB)}
+               u.opened_at, u.lease_until, e.pusher, e.address, e.credential, e.commands
+          FROM pushes u,
+               {ROWS $2 AS e (pusher TEXT, address TEXT, credential TEXT, commands JSONB)}
          WHERE u.id = $1";
     tx.query(sql).bind(open_id).bind(Json(batched)).execute().await?;
     Ok(())

@@ -20,6 +20,7 @@ use crate::scratch::ScratchDatabase;
 const UNCORRECTED: &[&str] = &[
     // They decide nothing, and stay as they were recorded.
     "audit_log.at",
+    "backlog_history.sampled_at",
     "fleet.created_at",
     "revisions.at",
     "ssh_keys.created_at",

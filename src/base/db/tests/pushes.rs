@@ -58,7 +58,7 @@ async fn try_open_batch(
         permit: permit(RefWrite::Grow, id),
         router: "r1",
         base_version,
-        push: PushEntry { pusher: "ann", commands: &commands },
+        push: PushEntry { pusher: "ann", origin: None, commands: &commands },
         batched,
         new,
         ready,
@@ -176,8 +176,8 @@ on_each_engine! {
         let one = commands();
         let two = [commands(), commands()].concat();
         let batched = [
-            PushEntry { pusher: "bob \"b\"", commands: &two },
-            PushEntry { pusher: "", commands: &one },
+            PushEntry { pusher: "bob \"b\"", origin: None, commands: &two },
+            PushEntry { pusher: "", origin: None, commands: &one },
         ];
         let open_batch = async |name: &str| {
             let id = repository(db, name, 3, &on).await.id;

@@ -5,7 +5,7 @@
 //! rows is deleted under the repository lock, and only if enough healthy replicas exist elsewhere.
 //! For a removed repository, it is also deleted if it cannot be replaced.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use trued_model::finding::{Deferral, FindingState};
 use trued_model::fleet::{Fileserver, Health, Intent};
@@ -15,6 +15,7 @@ use trued_model::{ByteSize, Timestamp};
 use super::fileservers;
 use crate::engine::transaction::{Transactional, Tx, retry_conflicts};
 use crate::engine::values::{Ids, Strings};
+use crate::events::outages;
 use crate::storage::purges::tombstone_if_empty;
 use crate::{Database, DatabaseError, Result, repository_lock, webhook_events};
 
@@ -455,7 +456,8 @@ pub async fn accept_empty(db: &Database, id: FileserverId) -> Result<u64> {
         after = last;
     }
 
-    db.write(
+    let mut tx = Tx::begin(db).await?;
+    tx.query(
         r"/* drains::accept_root */
           UPDATE fileservers
              SET root_id = seen_root_id,
@@ -469,6 +471,8 @@ pub async fn accept_empty(db: &Database, id: FileserverId) -> Result<u64> {
     .bind(id)
     .execute()
     .await?;
+    outages::update(&mut tx).await?;
+    tx.commit().await?;
     Ok(marked)
 }
 
@@ -666,14 +670,26 @@ async fn try_delete(db: &Database, ids: &Ids) -> Result<u64> {
                                      AND (g.lost_at IS NULL OR g.health = 'online'))
                        END
                   FROM repositories p
-                 WHERE p.id = replicas.repository_id)";
-    let deleted = tx.query(sql).bind(ids).execute().await?;
+                 WHERE p.id = replicas.repository_id)
+        RETURNING repository_id, fileserver_id";
+    let deleted: Vec<(RepositoryId, FileserverId)> = tx.query(sql).bind(ids).fetch_all().await?;
 
-    if deleted > 0 {
+    let mut by_fileserver: BTreeMap<FileserverId, Vec<RepositoryId>> = BTreeMap::new();
+    for &(repository, fileserver) in &deleted {
+        by_fileserver.entry(fileserver).or_default().push(repository);
+    }
+    for (fileserver, repositories) in by_fileserver {
+        let sql = r"/* drains::record_lost_replicas */
+            UPDATE repositories
+               SET lost_replica_on = $2
+             WHERE id {IN $1}";
+        tx.query(sql).bind(Ids::of(&repositories)).bind(fileserver).execute().await?;
+    }
+    if !deleted.is_empty() {
         tombstone_empty_repositories(&mut tx, ids).await?;
     }
     tx.commit().await?;
-    Ok(deleted)
+    Ok(deleted.len() as u64)
 }
 
 /// Replaces removed repositories that have no replicas left with tombstones, as a purge does.

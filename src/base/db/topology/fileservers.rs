@@ -14,6 +14,7 @@ use trued_model::{Millis, Timestamp};
 use crate::access::components;
 use crate::engine::transaction::{Transactional, Tx};
 use crate::engine::values::Ids;
+use crate::events::outages;
 use crate::{Database, DatabaseError, Result, webhook_events};
 
 /// Returns all fileservers, ordered by name. A fleet is expected to have at most a few hundred.
@@ -281,7 +282,8 @@ pub(crate) async fn update_evenness(tx: &mut Tx, repositories: &Ids) -> Result<(
 
 /// Marks a reachable fileserver as online and countable without comparing its inventory.
 pub async fn mark_countable(db: &Database, id: FileserverId) -> Result<()> {
-    db.write(
+    let mut tx = Tx::begin(db).await?;
+    tx.query(
         r"/* fileservers::mark_countable */
           UPDATE fileservers
              SET health = 'online',
@@ -292,7 +294,8 @@ pub async fn mark_countable(db: &Database, id: FileserverId) -> Result<()> {
     .bind(id)
     .execute()
     .await?;
-    Ok(())
+    outages::update(&mut tx).await?;
+    tx.commit().await
 }
 
 /// Changes the URL of a fileserver's agent.
@@ -428,7 +431,7 @@ async fn forget_observations(tx: &mut Tx, id: FileserverId) -> Result<()> {
     for sql in statements {
         tx.query(sql).bind(id).execute().await?;
     }
-    Ok(())
+    outages::update(tx).await
 }
 
 fn ensure_found(id: FileserverId, rows: u64) -> Result<()> {
@@ -549,7 +552,11 @@ pub async fn record_assessments(db: &Database, assessments: &[HealthAssessment])
                 OR fileservers.counts_for_replication <> (
                        v.counts_for_replication AND fileservers.intent IN ('serve', 'quiesce'))
                 OR fileservers.empty_since IS DISTINCT FROM v.empty_since)";
-    db.write(sql).bind(Json(assessments)).execute().await
+    let mut tx = Tx::begin(db).await?;
+    let changed = tx.query(sql).bind(Json(assessments)).execute().await?;
+    outages::update(&mut tx).await?;
+    tx.commit().await?;
+    Ok(changed)
 }
 
 /// Records the agent's start ID and the inventory generation that was compared, and adopts the

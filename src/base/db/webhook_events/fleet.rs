@@ -1,9 +1,9 @@
-//! Records changes of findings, circuit breakers and evacuations. Findings that change together
-//! share one event, however many they are.
+//! Records changes of findings, circuit breakers and evacuations, for the history and for webhooks
+//! in one transaction. Findings that change together share one event, however many they are.
 
 use trued_model::Timestamp;
 use trued_model::circuit_breaker::START;
-use trued_model::event::{EventFinding, FleetEvent, FleetEventKind};
+use trued_model::event::{EventFinding, EventKind, FleetEvent, FleetEventKind};
 use trued_model::humanize::format_count;
 use trued_model::id::{EvaluationId, FileserverId};
 
@@ -11,6 +11,7 @@ use super::{Audience, insert};
 use crate::Result;
 use crate::engine::transaction::Tx;
 use crate::engine::values::Ids;
+use crate::events::{self, Condition};
 
 /// Maximum number of findings that an event lists.
 const MAX_LISTED: i64 = 20;
@@ -102,6 +103,10 @@ pub(crate) async fn add_findings(tx: &mut Tx, goal: &str, change: FindingChange<
     if change.count() == 0 {
         return Ok(());
     }
+    if let FindingChange::Stuck(_) = change {
+        let stuck = Condition::new(goal, "stuck", &format_count(change.count(), "finding"));
+        events::add(tx, EventKind::Goal, &stuck, None).await?;
+    }
     let Some(audience) = Audience::of(tx, change.kind(), Some(goal)).await? else { return Ok(()) };
     let findings = change.first_findings(tx, goal).await?;
     let text = change.describe(goal, findings.first());
@@ -121,6 +126,11 @@ pub(crate) async fn add_breaker(tx: &mut Tx, name: &str, cause: Option<&str>) ->
     if name == START {
         return Ok(());
     }
+    let tripped = Condition::new(name, "tripped", cause.unwrap_or_default());
+    match cause {
+        Some(_) => events::begin(tx, EventKind::Breaker, &tripped).await?,
+        None => events::end(tx, EventKind::Breaker, &tripped).await?,
+    }
     let kind = FleetEventKind::CircuitBreaker;
     let Some(audience) = Audience::of(tx, kind, None).await? else { return Ok(()) };
     let text = match cause {
@@ -137,7 +147,7 @@ pub(crate) async fn add_breaker(tx: &mut Tx, name: &str, cause: Option<&str>) ->
 
 /// Adds an event for the end of the fileserver's evacuation, unless it has had one.
 pub(crate) async fn add_drain_done(tx: &mut Tx, id: FileserverId) -> Result<()> {
-    let name: Option<String> = tx
+    let drain: Option<(String, Option<Timestamp>)> = tx
         .query(
             r"/* webhook_events::mark_drain_done */
               UPDATE fileservers
@@ -145,12 +155,13 @@ pub(crate) async fn add_drain_done(tx: &mut Tx, id: FileserverId) -> Result<()> 
                WHERE id = $1
                  AND intent = 'evacuate'
                  AND drain_reported IS DISTINCT FROM drain_since
-              RETURNING name",
+              RETURNING name, drain_since",
         )
         .bind(id)
-        .optional_scalar()
+        .fetch_optional()
         .await?;
-    let Some(name) = name else { return Ok(()) };
+    let Some((name, since)) = drain else { return Ok(()) };
+    events::add(tx, EventKind::Fileserver, &Condition::new(&name, "drained", ""), since).await?;
     let kind = FleetEventKind::DrainDone;
     let Some(audience) = Audience::of(tx, kind, None).await? else { return Ok(()) };
     let text = format!("fileserver {name} is empty and idle");

@@ -226,6 +226,8 @@ fn push_details(row: PushRecord, names: &BTreeMap<RepositoryId, String>) -> Push
         base_version: row.base_version,
         router: row.router,
         pusher: row.pusher,
+        address: row.address,
+        credential: row.credential,
         recovered_by: row.recovered_by,
         undecided: row.undecided,
         refs: row.commands.into_iter().map(logged_change).collect(),

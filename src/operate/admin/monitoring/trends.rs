@@ -10,15 +10,14 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use trued_api_types::Period;
 use trued_db::Database;
-use trued_db::access::audit::{self, AuditFilter, AuditRecord};
 use trued_db::reconcile::goals;
+use trued_db::report::events::{self, EventFilter, EventRow};
 use trued_db::report::traffic;
 use trued_db::report::trend::{self, GoalSample};
 use trued_db::serving::request_minutes;
 use trued_db::topology::fileserver_minutes::{self, FileserverMinute};
-use trued_db::topology::fileservers;
 use trued_model::Timestamp;
-use trued_model::fleet::Health;
+use trued_model::event::EventKind;
 use trued_model::id::FileserverId;
 use trued_model::request_counts::{RequestCounts, RequestKind};
 use trued_model::traffic::TrafficTotals;
@@ -28,7 +27,7 @@ const MIN_STEPS: u32 = 10;
 /// Points of the backlog series per step, because a repair can end within a minute.
 const BACKLOG_POINTS: u32 = 4;
 /// Each kind of event has its own limit, so that a frequent kind cannot displace the others.
-const EVENTS_PER_KIND: u8 = 3;
+const EVENTS_PER_KIND: u16 = 2;
 /// A day of traffic is summed only below this number of rows. A busy fileserver stores about
 /// 100,000 a day.
 const MAX_TRAFFIC_ROWS: i64 = 1_000_000;
@@ -48,7 +47,7 @@ pub struct Trends {
     /// Findings of the goals that have a repair, as counted by their evaluations.
     pub backlog: Vec<Timed<i64>>,
     /// The latest events of each kind, newest first.
-    pub events: Vec<Timed<NotableEvent>>,
+    pub events: Vec<EventRow>,
 }
 
 /// What one fileserver or all of them served.
@@ -72,28 +71,6 @@ pub struct FileserverTrends {
 pub struct Timed<T> {
     pub at: Timestamp,
     pub value: T,
-}
-
-/// A change in the fleet that the overview lists.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum NotableEvent {
-    /// A fileserver's health changed.
-    Health {
-        fileserver: String,
-        /// Its health since then.
-        health: Health,
-    },
-    /// Evaluations opened or closed findings.
-    Findings(GoalSample),
-    /// An operator made a change.
-    Change {
-        /// User or token name.
-        actor: String,
-        /// The action, such as `exception.add`.
-        action: String,
-        /// Name of the changed object.
-        subject: String,
-    },
 }
 
 /// Reads the trends of the fleet, except for [`fleet_traffic`].
@@ -131,7 +108,7 @@ pub async fn read(admin: &Admin, period: Period) -> Result<Trends, AdminError> {
         reads: fill_gaps(reads, since, now, step),
         pushes: fill_gaps(pushes, since, now, step),
         backlog: backlog_series(counts, &samples, since, now, step / BACKLOG_POINTS),
-        events: events(admin, &samples).await?,
+        events: latest_events(&admin.db).await?,
     })
 }
 
@@ -250,33 +227,14 @@ fn backlog_series(
     steps(since, now, step).filter(|at| *at < now).chain([now]).map(point).collect()
 }
 
-async fn events(
-    admin: &Admin,
-    samples: &[GoalSample],
-) -> Result<Vec<Timed<NotableEvent>>, AdminError> {
-    let limit = usize::from(EVENTS_PER_KIND);
-    let mut events = Vec::new();
-
-    let mut all = fileservers::all(&admin.db).await?;
-    all.sort_by_key(|fileserver| Reverse(fileserver.health_since));
-    for fileserver in all.into_iter().take(limit) {
-        let value = NotableEvent::Health { fileserver: fileserver.name, health: fileserver.health };
-        events.push(Timed { at: fileserver.health_since, value });
+async fn latest_events(db: &Database) -> trued_db::Result<Vec<EventRow>> {
+    let mut latest = Vec::new();
+    for kind in EventKind::ALL {
+        let filter = EventFilter { kinds: std::slice::from_ref(kind), ..EventFilter::default() };
+        latest.extend(events::list(db, filter, EVENTS_PER_KIND).await?);
     }
-
-    let changed = samples.iter().rev().filter(|sample| sample.opened + sample.closed > 0);
-    for sample in changed.take(limit) {
-        events.push(Timed { at: sample.at, value: NotableEvent::Findings(sample.clone()) });
-    }
-
-    let (entries, _) =
-        audit::page(&admin.db, &AuditFilter::default(), None, EVENTS_PER_KIND.into()).await?;
-    for AuditRecord { at, actor, action, subject, .. } in entries {
-        events.push(Timed { at, value: NotableEvent::Change { actor, action, subject } });
-    }
-
-    events.sort_by_key(|event| Reverse(event.at));
-    Ok(events)
+    latest.sort_by_key(|event| Reverse(event.at));
+    Ok(latest)
 }
 
 #[cfg(test)]

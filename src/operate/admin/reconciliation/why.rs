@@ -12,10 +12,12 @@ use std::sync::Arc;
 use trued_api_types::{SubjectGoalResult, SubjectQuery, SubjectReport};
 use trued_db::policy::{exceptions, storage_limits};
 use trued_db::reconcile::goals;
+use trued_db::report::events::{self, EventFilter};
 use trued_db::report::rows::BacklogRow;
-use trued_db::report::{TimelineSubject, keyed, timeline};
+use trued_db::report::{TimelineSubject, keyed, replica_gaps, timeline};
 use trued_goals::schedule::Timetable;
 use trued_model::Timestamp;
+use trued_model::event::EventKind;
 use trued_model::exception::Exception;
 use trued_model::finding::Subject;
 use trued_model::fleet::{Fileserver, Repository};
@@ -28,6 +30,8 @@ const MAX_OPEN_ITEMS: i64 = 200;
 
 /// Maximum number of finished attempts, and of closed findings, in a report.
 const MAX_FINISHED_ITEMS: i64 = 50;
+
+const MAX_EVENTS: u16 = 20;
 
 /// A subject resolved to its database rows.
 enum ResolvedSubject {
@@ -89,6 +93,11 @@ pub async fn show(admin: &Admin, query: SubjectQuery) -> Result<SubjectReport, A
         flags,
         attempts,
         closed: timeline::closed(&admin.db, timeline_subject, MAX_FINISHED_ITEMS).await?,
+        gaps: match resolved.repository() {
+            Some(repository) => replica_gaps::of(&admin.db, repository.id).await?,
+            None => Vec::new(),
+        },
+        events: events::list(&admin.db, resolved.event_filter(), MAX_EVENTS).await?,
         repository: match resolved.repository() {
             Some(repository) => Some(repositories::details(admin, repository.clone()).await?),
             None => None,
@@ -151,6 +160,8 @@ async fn key_report(admin: &Admin, key: &Subject) -> Result<SubjectReport, Admin
         flags: Vec::new(),
         attempts,
         closed,
+        gaps: Vec::new(),
+        events: Vec::new(),
     })
 }
 
@@ -229,6 +240,18 @@ impl ResolvedSubject {
             Self::Replica(repository, server) => TimelineSubject::Replica(repository.id, server.id),
             Self::Fileserver(server) => TimelineSubject::Fileserver(server.id),
         }
+    }
+
+    fn event_filter(&self) -> EventFilter<'_> {
+        let (name, kinds) = match self {
+            Self::Repository(repository) | Self::Replica(repository, _) => {
+                (&repository.name, &[EventKind::Action][..])
+            }
+            Self::Fileserver(server) => {
+                (&server.name, &[EventKind::Fileserver, EventKind::Action][..])
+            }
+        };
+        EventFilter { subject: Some(name), kinds, ..EventFilter::default() }
     }
 
     fn subject(&self) -> Subject {

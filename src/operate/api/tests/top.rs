@@ -5,7 +5,7 @@ use super::dry_runs::fixtures;
 use axum::http::StatusCode;
 use serde_json::Value;
 use std::time::Duration;
-use trued_admin::monitoring::trends::{self, NotableEvent};
+use trued_admin::monitoring::trends;
 use trued_api_types::Period;
 use trued_api_types::TrafficReport;
 
@@ -71,11 +71,6 @@ async fn assert_trends_and_pages(fixture: &ApiFixture) {
     let requests: Vec<_> = served.points.iter().map(|minute| minute.value.requests).collect();
     assert_eq!(requests.len(), 11, "{requests:?}");
     assert_eq!(requests.iter().sum::<i64>(), 15, "{requests:?}");
-    let samples = found.events.iter().filter_map(|event| match &event.value {
-        NotableEvent::Findings(sample) => Some((sample.findings, sample.opened, sample.closed)),
-        _ => None,
-    });
-    assert_eq!(samples.collect::<Vec<_>>(), [(3, 4, 2)]);
     for (path, text) in [
         // The overview shows only what routers counted.
         ("/?period=day", ">0 requests in 2 h"),

@@ -14,15 +14,17 @@ use std::time::Duration;
 use trued_admin::Admin;
 use trued_admin::fleet::fileservers;
 use trued_admin::monitoring::status;
-use trued_admin::monitoring::trends::{self, NotableEvent, Timed};
+use trued_admin::monitoring::trends;
 use trued_admin::reconciliation::backlog;
 use trued_api_types::Period;
 use trued_api_types::{
     BacklogForecast, BacklogQuery, BacklogSummary, FileserverDetails, FileserverSummary,
     FleetStatus, GoalForecast, GoalSummary, HealthCode, HealthLevel,
 };
+use trued_db::report::events::EventRow;
 use trued_db::report::rows::{BacklogRow, RepositoryCounts};
 use trued_model::Timestamp;
+use trued_model::event::EventKind;
 use trued_model::finding::FindingState;
 use trued_model::fleet::{Availability, Health};
 use trued_model::goal::GoalState;
@@ -48,7 +50,7 @@ struct OverviewPage {
 struct Dashboard {
     now: Timestamp,
     charts: [Chart; 4],
-    events: Vec<Timed<NotableEvent>>,
+    events: Vec<EventRow>,
     urgent: Vec<BacklogRow>,
     fileservers: Vec<FileserverDetails>,
 }

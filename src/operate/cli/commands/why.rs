@@ -50,6 +50,7 @@ fn render(report: &SubjectReport) -> String {
 
     write_state(&mut text, report);
     write_other_goals(&mut text, report);
+    write_history(&mut text, report);
     write_attempts(&mut text, report);
     write_closed_findings(&mut text, report);
     text
@@ -266,6 +267,25 @@ fn format_finding(finding: &BacklogRow, report: &SubjectReport) -> String {
     line
 }
 
+fn write_history(text: &mut String, report: &SubjectReport) {
+    if !report.gaps.is_empty() {
+        text.push_str("\nLACKED A REPLICA, latest first\n");
+    }
+    for gap in &report.gaps {
+        let since = format_timestamp(gap.since, report.now);
+        let length = format_duration(gap.until.unwrap_or(report.now).since(gap.since));
+        let ongoing = if gap.until.is_none() { " so far" } else { "" };
+        let _ =
+            writeln!(text, "  {since}  for {length}{ongoing}: {} {}", gap.fileserver, gap.cause);
+    }
+    if !report.events.is_empty() {
+        text.push_str("\nEVENTS, latest first\n");
+        for line in super::events::render(&report.events, report.now).lines() {
+            let _ = writeln!(text, "  {line}");
+        }
+    }
+}
+
 fn write_attempts(text: &mut String, report: &SubjectReport) {
     if report.attempts.is_empty() {
         return;
@@ -353,6 +373,8 @@ mod tests {
             flags: Vec::new(),
             attempts: Vec::new(),
             closed: Vec::new(),
+            gaps: Vec::new(),
+            events: Vec::new(),
         };
         let text = format_finding(&finding, &report(Timestamp::from_secs(60)));
         let until = ": backing off after an attempt (next check in 4m00s); 3 failed";

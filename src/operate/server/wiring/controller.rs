@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use trued_admin::Admin;
-use trued_admin::monitoring::health_events;
+use trued_admin::monitoring::recorder;
 use trued_admin::monitoring::sampler::MetricsSampler;
 use trued_admin::state::GracePeriods;
 use trued_api::ApiState;
@@ -57,7 +57,7 @@ impl ProcessContext {
         let api = self.api_state(shutdown, admin)?;
         start_metrics_sampler(shutdown, api.clone());
         let admin = api.admin.clone();
-        shutdown.spawn("health events", move |stop| health_events::run(admin.clone(), stop));
+        shutdown.spawn("history", move |stop| recorder::run(admin.clone(), stop));
         self.start_shared_tasks(shutdown);
         self.receive_triggers(shutdown);
         lfs_choice::finish_moves(&self.db, &self.trigger, shutdown);

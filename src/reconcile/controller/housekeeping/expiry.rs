@@ -157,6 +157,7 @@ fn retention_for(retention: &RetentionSettings, table: HistoryTable) -> Duration
             retention.history.clamp(MIN_ATTEMPT_RETENTION, MAX_EVALUATION_RETENTION)
         }
         HistoryTable::Pushes => Duration::from_hours(24) * UNDO_RETENTION_DAYS,
+        HistoryTable::Events | HistoryTable::BacklogMinutes => retention.history,
         HistoryTable::Audit => retention.audit,
         HistoryTable::Observations => OBSERVATION_RETENTION,
         HistoryTable::FleetEvents => FLEET_EVENT_RETENTION,

@@ -4,6 +4,7 @@
 //! says nothing about the time of the commit.
 
 use futures::future::BoxFuture;
+use trued_db::serving::pushes::PushOrigin;
 use trued_model::id::RepositoryId;
 use trued_model::refusal::Refusal;
 
@@ -18,6 +19,9 @@ pub trait AccessCheck: std::fmt::Debug + Send + Sync {
 
     /// Returns the glob patterns of the refs that the client may write, or `None` for all refs.
     fn ref_limit(&self) -> Option<&[String]>;
+
+    /// Returns what the push log records about the client.
+    fn origin(&self) -> Option<&PushOrigin>;
 }
 
 /// The credentials were revoked, have expired, or no longer cover the repository.

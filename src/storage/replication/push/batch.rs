@@ -416,6 +416,7 @@ async fn open(
         .iter()
         .map(|Member { waiter, validated, .. }| PushEntry {
             pusher: &waiter.push.staged.client().user,
+            origin: waiter.push.access_check.as_ref().and_then(|check| check.origin()),
             commands: &validated.commands,
         })
         .collect();

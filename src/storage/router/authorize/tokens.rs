@@ -73,6 +73,7 @@ impl CacheEntry {
         let (user_name, permissions, remaining) = key.clone();
         let credential = ValidCredential {
             user_name,
+            token_name: None,
             permissions: permissions.into(),
             remaining,
             usage_outdated: false,
@@ -136,6 +137,7 @@ impl CredentialCache {
         let everything = Permissions { admin: vec!["**".to_owned()], ..Permissions::default() };
         let credential = ValidCredential {
             user_name: Operator::LOCAL.to_owned(),
+            token_name: None,
             permissions: everything.into(),
             remaining: None,
             usage_outdated: false,

@@ -136,6 +136,7 @@ impl Authorization {
             proof: token.map_or(Proof::Credentials(credentials), Proof::LfsToken),
             address,
             granted: OnceLock::new(),
+            origin: OnceLock::new(),
             lost: OnceLock::new(),
         });
         let decision = match &claim.proof {
@@ -153,6 +154,9 @@ impl Authorization {
                 }
                 let user = &claim.granted.get_or_init(|| allowance).user;
                 let client = Client::new(user, address);
+                if access != Access::Read {
+                    claim.record_origin().await;
+                }
                 let call = guard_body(call, &claim, auth_target);
                 connection.assign(&client)?;
                 let context =

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 
 use futures::future::BoxFuture;
+use trued_db::serving::pushes::PushOrigin;
 use trued_model::id::RepositoryId;
 use trued_model::refusal::Refusal;
 use trued_replication::push::{AccessCheck, access_revoked, authorizer_unavailable};
@@ -34,6 +35,8 @@ pub(super) struct AccessClaim {
     pub(super) address: IpAddr,
     /// What the first check allowed. Set before the request is dispatched.
     pub(super) granted: OnceLock<Allowance>,
+    /// Set with `granted`, unless the request only reads.
+    pub(super) origin: OnceLock<PushOrigin>,
     /// Why the request's body was cut off, if it was.
     pub(super) lost: OnceLock<Refusal>,
 }
@@ -66,6 +69,18 @@ impl AccessClaim {
                 }
             },
         }
+    }
+
+    /// Notes where the request comes from, for the push log.
+    pub(super) async fn record_origin(&self) {
+        let address = self.address.to_canonical();
+        let credential = match &self.proof {
+            Proof::Credentials(Some(credentials)) => {
+                self.authorizer.credential_name(credentials, self.address).await
+            }
+            Proof::Credentials(None) | Proof::LfsToken(_) => None,
+        };
+        self.origin.get_or_init(|| PushOrigin { address, credential });
     }
 
     pub(super) async fn recheck(&self, target: AuthTarget<'_>) -> Result<(), Refusal> {
@@ -111,5 +126,9 @@ impl AccessCheck for AccessClaim {
 
     fn ref_limit(&self) -> Option<&[String]> {
         self.granted.get()?.refs.as_deref()
+    }
+
+    fn origin(&self) -> Option<&PushOrigin> {
+        self.origin.get()
     }
 }

@@ -81,6 +81,33 @@ const MIGRATIONS: &[MigrationSource] = &[
         description: "lfs sizes",
         files: &[SqlFile::Shared(include_str!("../../../../../migrations/0322_lfs_sizes.sql"))],
     },
+    MigrationSource {
+        version: 330,
+        description: "history",
+        files: &[SqlFile::Shared(include_str!("../../../../../migrations/0330_history.sql"))],
+    },
+    MigrationSource {
+        version: 331,
+        description: "push origins",
+        files: &[SqlFile::Shared(include_str!("../../../../../migrations/0331_push_origins.sql"))],
+    },
+    MigrationSource {
+        version: 332,
+        description: "lost replicas",
+        files: &[SqlFile::Shared(include_str!("../../../../../migrations/0332_lost_replicas.sql"))],
+    },
+    MigrationSource {
+        version: 333,
+        description: "audit by time",
+        files: &[SqlFile::Shared(include_str!("../../../../../migrations/0333_audit_by_time.sql"))],
+    },
+    MigrationSource {
+        version: 334,
+        description: "audit by subject",
+        files: &[SqlFile::Shared(include_str!(
+            "../../../../../migrations/0334_audit_by_subject.sql"
+        ))],
+    },
 ];
 
 /// Text in shared files, and its replacement on SQLite. Like the files, these rules determine the

@@ -26,6 +26,9 @@ pub struct PushRecord {
     pub router: String,
     /// The user who pushed, or the operator who changed the refs.
     pub pusher: String,
+    /// See [`PushOrigin`](super::PushOrigin).
+    pub address: Option<String>,
+    pub credential: Option<String>,
     /// The process that recovered the push, if any.
     pub recovered_by: Option<String>,
     /// Why an open push cannot be recovered automatically.
@@ -47,6 +50,8 @@ struct PushRecordRow {
     base_version: i64,
     router: String,
     pusher: String,
+    address: Option<String>,
+    credential: Option<String>,
     recovered_by: Option<String>,
     undecided: Option<String>,
     commands: Option<String>,
@@ -213,7 +218,7 @@ pub async fn read(db: &Database, ids: &[i64], commands: &CommandFilter) -> Resul
     let sql = db.engine().sql(
         r"/* pushes::read, sqlite */
           SELECT u.id, repository_id, state, base_version, router, pusher, recovered_by, undecided,
-                 opened_at, closed_at, json_array_length(commands) AS changes,
+                 address, credential, opened_at, closed_at, json_array_length(commands) AS changes,
                  (SELECT json_group_array(json(value))
                     FROM (SELECT c.value
                             FROM json_each(u.commands) c
@@ -226,7 +231,8 @@ pub async fn read(db: &Database, ids: &[i64], commands: &CommandFilter) -> Resul
            ORDER BY wanted.key",
         r"/* pushes::read, postgres */
           SELECT u.id, repository_id, state, base_version, router, pusher, recovered_by, undecided,
-                 opened_at, closed_at, CAST(jsonb_array_length(commands) AS BIGINT) AS changes,
+                 address, credential, opened_at, closed_at,
+                 CAST(jsonb_array_length(commands) AS BIGINT) AS changes,
                  (SELECT CAST(jsonb_agg(value) AS TEXT)
                     FROM (SELECT value
                             FROM jsonb_array_elements(u.commands)
@@ -271,6 +277,8 @@ fn decode_row(row: PushRecordRow) -> Result<PushRecord> {
         base_version: row.base_version,
         router: row.router,
         pusher: row.pusher,
+        address: row.address,
+        credential: row.credential,
         recovered_by: row.recovered_by,
         undecided: row.undecided,
         changes: row.changes,

@@ -12,6 +12,7 @@ use trued_model::id::RepositoryId;
 use super::{drain, subscribe};
 use crate::Database;
 use crate::engine::transaction::Tx;
+use crate::events::Condition;
 use crate::reconcile::history::{self, HistoryTable};
 use crate::reconcile::{circuit_breakers, findings, goals};
 use crate::tests::{
@@ -20,7 +21,7 @@ use crate::tests::{
 };
 use crate::topology::drains;
 use crate::topology::fileservers::set_intent;
-use crate::webhook_events::{deliveries, subscriptions};
+use crate::webhook_events::{deliveries, health, subscriptions};
 
 /// Acknowledges the due events of the webhook `chat`, and returns their payloads.
 async fn receive(db: &Database) -> Vec<Value> {
@@ -110,22 +111,24 @@ on_each_engine! {
         goals::replace_all(&mut tx, &[]).await.unwrap();
         tx.commit().await.unwrap();
         assert_eq!(receive_field(db, "tripped").await, [false; 3]);
+        let ended = "SELECT count(*) FROM events WHERE kind = 'breaker' AND ended_at >= at";
+        assert_eq!(query_i64(db, ended).await, 3);
     }
 
     async fn each_change_of_health_has_one_event(db) {
-        use crate::webhook_events::health::{announce, has_subscribers};
-        assert!(!has_subscribers(db).await.unwrap());
         let filter = GoalFilter { goals: Vec::new(), min_severity: Severity::High };
         subscriptions::subscribe(db, "chat", &[FleetEventKind::Health], &filter).await.unwrap();
-        assert!(has_subscribers(db).await.unwrap());
         let down = &["REDIS_DOWN".to_owned()][..];
         let warning = ("HEALTH_WARN", down);
         let healthy = ("HEALTH_OK", &down[..0]);
         for (level, codes) in [healthy, warning, warning, healthy] {
-            announce(db, level, codes, "text").await.unwrap();
+            let raised: Vec<_> = codes.iter().map(|code| Condition::new(code, "raised", "")).collect();
+            health::record(db, &raised, level, codes, "text").await.unwrap();
         }
         let stored = "SELECT count(*) FROM webhook_events WHERE event = 'health'";
         assert_eq!(query_i64(db, stored).await, 2);
+        let ended = "SELECT count(*) FROM events WHERE kind = 'health' AND ended_at >= at";
+        assert_eq!(query_i64(db, ended).await, 1);
         assert_eq!(receive_field(db, "level").await, ["HEALTH_WARN", "HEALTH_OK"]);
     }
 

@@ -9,8 +9,8 @@ use crate::failure::{CliError, Exit};
 use crate::output::{self, escape_control_chars, format_timestamp};
 use clap::Args;
 use trued_api_types::{
-    ListPushes, ListRepositoryPushes, LoggedRefChange, PushList, PushLogQuery, UndoPush,
-    UndoPushRequest, UndoPushResponse,
+    ListPushes, ListRepositoryPushes, LoggedRefChange, PushDetails, PushList, PushLogQuery,
+    UndoPush, UndoPushRequest, UndoPushResponse,
 };
 use trued_model::Timestamp;
 use trued_runtime::clock;
@@ -51,7 +51,7 @@ pub struct UndoArgs {
     /// undo.
     #[arg(conflicts_with_all = ["user", "since", "until", "forced"])]
     pub push: Option<i64>,
-    /// Flags that select several pushes. They require both --user and --since.
+    /// Flags that select several pushes. They require --since.
     #[command(flatten)]
     pub selection: PushSelectionArgs,
     /// Revert the other refs even if some have moved since the push.
@@ -70,7 +70,7 @@ pub struct PushSelectionArgs {
     /// Only the pushes of this user.
     #[arg(long, value_name = "USER")]
     pub user: Option<String>,
-    /// Only pushes from this time on: an age such as 2h, or an RFC 3339 timestamp.
+    /// Only pushes from this time on, such as 2h, yesterday or 2026-03-01T08:00:00Z.
     #[arg(long, value_parser = parse_past_time, value_name = "TIME")]
     pub since: Option<Timestamp>,
     /// Only pushes before this time, in the same form.
@@ -129,7 +129,8 @@ async fn read_page(
 
 fn render_log(list: &PushList, args: &PushLogArgs) -> String {
     let is_filtered = args.ref_name.is_some() || args.selection.forced;
-    let mut columns = vec!["PUSH", "TIME", "PUSHER", "STATE", "CHANGE", "REF", "OLD", "NEW"];
+    let mut columns =
+        vec!["PUSH", "TIME", "PUSHER", "STATE", "CHANGE", "REF", "OLD", "NEW", "FROM"];
     if args.name.is_none() {
         columns.insert(REPOSITORY_COLUMN, "REPOSITORY");
     }
@@ -142,11 +143,13 @@ fn render_log(list: &PushList, args: &PushLogArgs) -> String {
         if args.name.is_none() {
             heading.insert(REPOSITORY_COLUMN, push.repository.clone());
         }
+        let mut origin = describe_origin(push);
         for change in &push.refs {
             // Only the first row of a push shows the heading; `take` leaves empty cells.
             let mut row: Vec<_> = heading.iter_mut().map(std::mem::take).collect();
             row.extend([describe(change).to_owned(), change.name.clone()]);
             row.extend([abbreviate(change.old.as_deref()), abbreviate(change.new.as_deref())]);
+            row.push(std::mem::take(&mut origin));
             rows.push(row);
         }
         let more = usize::try_from(push.changes).unwrap_or(0).saturating_sub(push.refs.len());
@@ -157,6 +160,14 @@ fn render_log(list: &PushList, args: &PushLogArgs) -> String {
         }
     }
     output::table(&columns, rows)
+}
+
+fn describe_origin(push: &PushDetails) -> String {
+    match (&push.address, &push.credential) {
+        (Some(address), Some(credential)) => format!("{address} with {credential}"),
+        (Some(address), None) => address.clone(),
+        (None, _) => "-".to_owned(),
+    }
 }
 
 fn describe(change: &LoggedRefChange) -> &'static str {
@@ -180,18 +191,16 @@ fn abbreviate(value: Option<&str>) -> String {
 
 pub(super) async fn undo(global: &GlobalArgs, args: UndoArgs) -> anyhow::Result<Exit> {
     let PushSelectionArgs { user, since, until, forced } = &args.selection;
-    if let Some(user) = user
-        && since.is_some()
+    if let Some(since) = *since
+        && let Some(subject) = user.as_ref().or(args.name.as_ref())
     {
-        return undo_many::run(global, &args, user).await;
+        return undo_many::run(global, &args, subject, since).await;
     }
 
-    let has_selection_flag = user.is_some() || since.is_some() || until.is_some() || *forced;
+    let has_selection_flag = user.is_some() || until.is_some() || *forced;
     let UndoArgs { name, push, skip_moved, yes, change, .. } = args;
     let Some(name) = name.filter(|_| !has_selection_flag) else {
-        return Err(
-            CliError::usage("undoing several pushes requires both --user and --since").into()
-        );
+        return Err(CliError::usage("undoing several pushes requires --since").into());
     };
 
     // Writing 100,000 refs takes longer than the default timeout.

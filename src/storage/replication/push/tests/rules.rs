@@ -32,6 +32,10 @@ impl AccessCheck for RefLimit {
     fn ref_limit(&self) -> Option<&[String]> {
         Some(&self.0)
     }
+
+    fn origin(&self) -> Option<&trued_db::serving::pushes::PushOrigin> {
+        None
+    }
 }
 
 async fn start_fleet() -> TestFleet {

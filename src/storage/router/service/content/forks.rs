@@ -158,6 +158,7 @@ impl ContentSession {
             proof: own.proof.clone(),
             address: own.address,
             granted: OnceLock::new(),
+            origin: OnceLock::new(),
             lost: OnceLock::new(),
         });
         let allowance = match claim.decide(auth_target).await {
@@ -171,6 +172,7 @@ impl ContentSession {
             AuthDecision::Unavailable => return Err(authorizer_unavailable().into()),
         };
 
+        claim.record_origin().await;
         let route = route.map_err(|_| ContentError::unavailable(LOOKUP_FAILED_MESSAGE))?;
         let client = Client::new(&claim.granted.get_or_init(|| allowance).user, claim.address);
         let context = RequestContext {

@@ -133,6 +133,8 @@ mod tests {
             base_version: 0,
             router: String::new(),
             pusher: String::new(),
+            address: None,
+            credential: None,
             recovered_by: None,
             undecided: None,
             commands: vec![update(old, new)],

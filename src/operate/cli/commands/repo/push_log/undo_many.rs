@@ -1,4 +1,4 @@
-//! `trued repo undo --user`: reverts a user's pushes in a period, across repositories.
+//! `trued repo undo --since`: reverts the pushes of a period, to one repository or by one user.
 //!
 //! The pushes are selected once and then named by ID, so the undo covers exactly those that the
 //! operator confirmed.
@@ -10,12 +10,16 @@ use crate::confirm::confirm_by_name;
 use crate::failure::{CliError, Exit};
 use crate::output::{self, escape_control_chars};
 use std::collections::BTreeMap;
+use std::time::Duration;
 use trued_api_types::{
     PushDetails, PushLogQuery, PushUndoResult, UndoOutcome, UndoPushes, UndoPushesRequest,
     UndoPushesResponse,
 };
 use trued_db::report::rows::PushState;
+use trued_model::Timestamp;
 use trued_model::id::RepositoryId;
+use trued_model::push::UNDO_RETENTION_DAYS;
+use trued_runtime::clock;
 
 /// Pushes that one command selects. Their results are held in memory.
 const MAX_SELECTED_PUSHES: usize = 100_000;
@@ -36,8 +40,21 @@ struct Selection {
     failed: Vec<PushUndoResult>,
 }
 
-/// Previews the undo, asks for confirmation and applies it.
-pub(super) async fn run(global: &GlobalArgs, args: &UndoArgs, user: &str) -> anyhow::Result<Exit> {
+/// Previews the undo, asks for confirmation and applies it. `subject` is what the operator types to
+/// confirm.
+pub(super) async fn run(
+    global: &GlobalArgs,
+    args: &UndoArgs,
+    subject: &str,
+    since: Timestamp,
+) -> anyhow::Result<Exit> {
+    // The repository would return to a later moment than the operator believes.
+    let is_logged = clock::now().since(since) <= Duration::from_hours(24) * UNDO_RETENTION_DAYS;
+    if !is_logged && args.selection.user.is_none() {
+        let problem = format!("the push log covers only the last {UNDO_RETENTION_DAYS} days");
+        let hint = "for an earlier moment, use `trued backup restore NAME --in-place --at TIME`";
+        return Err(CliError::usage(problem).hint(hint).into());
+    }
     let client = ApiClient::new(global)?.with_long_timeout();
     let selection = select(&client, args).await?;
     let preview = send(&client, args, &selection, Pass::Preview).await?;
@@ -50,7 +67,7 @@ pub(super) async fn run(global: &GlobalArgs, args: &UndoArgs, user: &str) -> any
     }
 
     eprintln!("{}", escape_control_chars(&render(&preview, Pass::Preview)));
-    confirm_by_name(user, &summarize(&preview, Pass::Preview), args.yes)?;
+    confirm_by_name(subject, &summarize(&preview, Pass::Preview), args.yes)?;
     let results = send(&client, args, &selection, Pass::Apply).await?;
     report(global, &results, Pass::Apply)
 }
