@@ -6,6 +6,7 @@ use crate::router::clone_url;
 use serde_json::Value;
 use std::io::Write as _;
 use std::net::TcpListener;
+use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
 use trued_testkit::git::{git, git_client, output_text};
 use trued_testkit::http::create_certificates;
@@ -122,4 +123,37 @@ fn refusals_and_mistakes_of_a_tenant_are_policy() {
     });
     assert_eq!(up.json(&["status"])["health"]["level"], "HEALTH_OK");
     assert!(up.get("/").contains("refuses the writes of <b>acme</b>"));
+}
+
+#[test]
+fn hook_that_cannot_run_its_program_warns_and_one_that_refuses_does_not() {
+    let mut up = LocalFleet::idle(&["--schedule", "0 */2 * * * *"]);
+    let hook = up.directory.path().join("hook");
+    let install = |command: &str| {
+        std::fs::write(&hook, format!("#!/bin/sh\n{command}\n")).unwrap();
+        std::fs::set_permissions(&hook, std::fs::Permissions::from_mode(0o755)).unwrap();
+    };
+    install("echo frozen; exit 1");
+    up.environment.push(("TRUED_PUSH__PRE_RECEIVE_HOOK", hook.display().to_string()));
+    up.launch();
+    let source = small(&up.sources(), "site", 1);
+    let urls = [1, 2, 3, 4, 5].map(|number| {
+        up.run_ok(&["repo", "create", &format!("r{number}")]);
+        clone_url(&up, &format!("r{number}"))
+    });
+    let push_all = || {
+        for url in &urls {
+            assert!(!git_client(&source, &["push", url, "main"]).status.success());
+        }
+    };
+
+    push_all();
+    wait_until("the refusals are counted", secs(60), || {
+        let query = "SELECT kind FROM request_minutes WHERE kind = 'push' AND requests > 0";
+        if select(&up, query).is_empty() { Err(String::new()) } else { Ok(()) }
+    });
+    assert_eq!(up.json(&["status"])["health"]["level"], "HEALTH_OK");
+    install("/nonexistent/check-push");
+    push_all();
+    wait_for_health(&up, "HEALTH_WARN", "pre-receive hook: exited with 127");
 }

@@ -368,3 +368,20 @@ fn damaged_refs_fail_over_or_give_the_reason() {
         assert!(!output.status.success() && text.contains(reason), "{arguments:?}: {text}");
     }
 }
+
+#[test]
+fn logins_that_fail_because_the_ca_file_is_gone_raise_a_warning() {
+    if !require_openssh() {
+        return;
+    }
+    let fixture = Fixture::start(1);
+    let carol = fixture.generate_key("carol");
+    carol.certify(&fixture.authority, &["-n", "carol", "-V", "-1h:+1h"]);
+    fixture.assert_succeeded(&fixture.list_refs(&carol));
+    std::fs::remove_file(fixture.directory.path().join("user-cas")).unwrap();
+    wait_until("status names the file", secs(90), || {
+        fixture.list_refs(&carol);
+        let health = fixture.fleet.json(&["status"])["health"].to_string();
+        if health.contains("cannot read ssh.user_ca_file") { Ok(()) } else { Err(health) }
+    });
+}

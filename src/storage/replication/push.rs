@@ -57,6 +57,7 @@ mod waiting;
 
 pub use access::{AccessCheck, access_revoked, authorizer_unavailable};
 pub use advertise::{advertise, advertise_empty};
+pub use policy::hook_health::HookHealth;
 pub use policy::pre_receive::PreReceiveHook;
 pub use queue::PushQueues;
 pub use receive::first_push::receive_first_push;

@@ -25,6 +25,7 @@ mod context;
 mod fallback;
 mod faults;
 mod inspect;
+mod silence;
 mod stream;
 mod tries;
 mod verdict;
@@ -63,6 +64,7 @@ use verdict::{Outlook, TryCost, Verdict};
 
 pub use context::ReadContext;
 pub use faults::ReplicaFaults;
+pub use silence::Silence;
 pub use stream::ResponseStream;
 
 /// Pause between rounds over all replicas. The read's deadline bounds it.
@@ -277,7 +279,10 @@ impl PendingRead<'_> {
             self.error = Some(ReadError::OverShare(message.to_owned()));
         } else if error.is_busy() {
             self.error = Some(ReadError::Busy);
+        } else {
+            return;
         }
+        self.context.silence.excuse();
     }
 
     /// Whether the request was too large to buffer, and a try has consumed it.

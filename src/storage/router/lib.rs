@@ -250,8 +250,10 @@ impl Router {
     fn start_request_history(&self, shutdown: &Shutdown, suspects: Arc<SuspectReplicas>) {
         let tally = self.push_coordinator.metrics.tally.clone();
         let db = self.database.clone();
+        let hook = self.push_coordinator.pre_receive_hook.as_ref();
+        let hook = hook.map(|hook| hook.health.clone()).unwrap_or_default();
         let failures =
-            FailureReporter { router: self.name.clone(), tally: tally.clone(), suspects };
+            FailureReporter { router: self.name.clone(), tally: tally.clone(), suspects, hook };
         shutdown.spawn_support("request history", move |stop| {
             RequestHistory::new(tally.clone()).run(db.clone(), failures.clone(), stop)
         });

@@ -136,7 +136,8 @@ async fn read_details(admin: &Admin, all: &[Fileserver]) -> Result<Details, Admi
     let traffic = recent_traffic(&admin.db).await?;
     let fileservers = summaries(admin, all).await?;
     let zones = notes::indispensable_zones(&admin.db, all).await?;
-    let notes = [zones, notes::of_process(admin), notes::vulnerable_git(all)].concat();
+    let routers = trued_db::access::component_status::request_failures::notes(&admin.db).await?;
+    let notes = [zones, routers, notes::of_process(admin), notes::vulnerable_git(all)].concat();
     Ok(Details { traffic, fileservers, notes })
 }
 

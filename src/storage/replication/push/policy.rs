@@ -8,6 +8,7 @@
 //! The names of new refs are checked here too. For sizes and counts, see [`super::limits`].
 
 pub(super) mod hook_context;
+pub(super) mod hook_health;
 pub mod pre_receive;
 
 use super::access::AccessCheck;

@@ -4,7 +4,7 @@ use trued_db::serving::routing::Route;
 use trued_model::client::Client;
 use trued_model::route_override::{OverrideError, RouteOverride};
 
-use super::{ReadError, ReadRouter};
+use super::{ReadError, ReadRouter, Silence};
 
 /// The properties of a read that rules match on. See [`ReadRouter::context`].
 #[derive(Debug, Clone)]
@@ -15,6 +15,8 @@ pub struct ReadContext {
     pub client: Client,
     /// A verified override, which replaces the routing rules.
     pub route_override: Option<RouteOverride>,
+    /// Valid until the response has started.
+    pub silence: Silence,
 }
 
 impl ReadRouter {
@@ -32,6 +34,7 @@ impl ReadRouter {
             repository: route.name.clone(),
             client: client.clone(),
             route_override: None,
+            silence: Silence::begin(),
         };
         if let Some(token) = route_override {
             // Boxed to keep the future small; few reads have an override.

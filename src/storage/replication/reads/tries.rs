@@ -209,6 +209,7 @@ impl ReadRouter {
         let replica = replica.clone();
         let request = read.request;
         let refs = read.refs;
+        let silence = read.context.silence.clone();
         let effect = read.debug_rules.effect(&replica.endpoint.name);
         if !effect.rules.is_empty() {
             log_debugged_request(id, &replica, read, &effect);
@@ -236,7 +237,9 @@ impl ReadRouter {
                 let mut frames = self
                     .agents
                     .read_git(&replica.endpoint, id, request, refs, body, timeout)
-                    .await?;
+                    .await?
+                    .inspect(move |_| silence.interrupt())
+                    .boxed();
                 let first = skip_keepalives(&mut frames, until, keepalive_policy).await;
                 alive_for = first.alive_for;
                 latency = is_output(first.frame.as_ref()).then(|| sent.elapsed());

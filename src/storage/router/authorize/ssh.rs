@@ -154,6 +154,11 @@ impl Authorizer {
         !self.ssh_trust_lists().await.authorities.is_empty()
     }
 
+    /// Returns why no certificate can be verified, if that is so.
+    pub(crate) fn ssh_trust_failure(&self) -> Option<String> {
+        self.ssh_trust.as_ref()?.unreadable_authorities()
+    }
+
     /// Looks up a key in the database, then in the forge. The caller must use the credentials only
     /// after the client has signed with this key. Does not count as a use of the key.
     pub async fn authenticate_ssh_key(

@@ -177,7 +177,11 @@ impl ContentSession {
             Ok(context) => {
                 let resolve = || route_cache.resolve(target);
                 let hidden = &settings.hide_refs;
-                reads.query(route, resolve, &context, hidden, query, &self.account).await
+                guard.silence = Some(context.silence.clone());
+                let reply =
+                    reads.query(route, resolve, &context, hidden, query, &self.account).await;
+                guard.silence = None;
+                reply
             }
             Err(error) => Err(ContentReadError::Read(error)),
         };

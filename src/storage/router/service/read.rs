@@ -13,7 +13,7 @@ use trued_git::pktline;
 use trued_model::id::RepositoryId;
 use trued_model::request_counts::RequestOutcome;
 use trued_model::wire::read::{FailureKind, ReadService};
-use trued_replication::reads::{ReadError, Remainder, ResponseStream, StartedRead};
+use trued_replication::reads::{ReadError, Remainder, ResponseStream, Silence, StartedRead};
 use trued_replication::replay::{MAX_REPLAY_BYTES, ReplayableBody};
 use trued_replication::request_tally::Circumstances;
 use trued_rpc::GitReadOptions;
@@ -23,8 +23,8 @@ use super::context::RequestContext;
 use super::{Backend, GitError, GitResponse, Rejection};
 use crate::metrics::RouterMetrics;
 
-/// A client that leaves after waiting this long for an advertisement has been failed. Any other
-/// read may be slow because of what the client has asked for.
+/// A client has been failed if it leaves after waiting this long for an advertisement, or for any
+/// word from an agent. Agents send keepalives while they work on an expensive request.
 const CLIENT_PATIENCE: Duration = Duration::from_secs(8);
 
 impl Backend {
@@ -91,9 +91,13 @@ impl Backend {
             let read_context = self.reads.context(&route, &context.client, route_override).await?;
             let resolve = || self.route_cache.resolve(&context.target);
             let again = replay.as_ref().and_then(ReplayableBody::try_clone);
+            // An agent is also silent while it waits for the rest of a long request.
+            guard.silence = again.is_some().then(|| read_context.silence.clone());
             let first =
                 self.reads.begin(Arc::clone(&route), resolve, &read_context, options, replay);
-            let started = first.await?;
+            let started = first.await;
+            guard.silence = None;
+            let started = started?;
             if let Remainder::Failed(failure) = &started.rest
                 && matches!(failure.kind, FailureKind::Rejected | FailureKind::UnknownObject)
                 && again.is_some()
@@ -143,6 +147,8 @@ pub(super) struct ReadGuard {
     /// The time of the request, until its response starts.
     waiting_since: Option<Instant>,
     is_advertisement: bool,
+    /// Present while the client waits for an agent.
+    pub(super) silence: Option<Silence>,
     ended: bool,
 }
 
@@ -156,6 +162,7 @@ impl ReadGuard {
             repository,
             waiting_since,
             is_advertisement: false,
+            silence: None,
             ended: false,
         }
     }
@@ -187,12 +194,13 @@ impl ReadGuard {
 
 impl Drop for ReadGuard {
     fn drop(&mut self) {
-        let gave_up = self.waiting_since.is_some_and(|since| since.elapsed() >= CLIENT_PATIENCE);
-        if gave_up && self.is_advertisement {
-            self.record(
-                RequestOutcome::Unavailable,
-                "no replica answered before the client gave up",
-            );
+        let waited = match self.waiting_since {
+            Some(since) if self.is_advertisement => since.elapsed(),
+            _ => self.silence.as_ref().map_or(Duration::ZERO, Silence::total),
+        };
+        if waited >= CLIENT_PATIENCE {
+            let cause = "no replica sent anything before the client gave up";
+            self.record(RequestOutcome::Unavailable, cause);
         }
         self.record(self.default_outcome, "");
         self.metrics.adjust_running_reads(-1);
@@ -242,7 +250,10 @@ impl StreamingBody {
             return Some((Ok(block), self));
         }
         let mut rest = self.rest.take()?;
-        match rest.next_block().await {
+        self.guard.silence = Some(Silence::begin());
+        let block = rest.next_block().await;
+        self.guard.silence = None;
+        match block {
             Ok(Some(block)) => {
                 self.guard.metrics.count_bytes_sent(block.len());
                 self.rest = Some(rest);

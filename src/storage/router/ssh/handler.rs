@@ -35,6 +35,8 @@ pub(super) struct ClientHandler {
     login: Login,
     /// Distinguishes a failed login from a port scan or a load balancer's health check.
     has_tried_login: bool,
+    /// An offer makes the router reload its trust files.
+    has_offered_key: bool,
     /// Whether a key could not be checked, which is the router's failure.
     was_unverifiable: bool,
     channels: HashMap<ChannelId, OpenChannel>,
@@ -54,6 +56,7 @@ impl ClientHandler {
             connection,
             login: Login::default(),
             has_tried_login: false,
+            has_offered_key: false,
             was_unverifiable: false,
             channels: HashMap::new(),
             upload_windows: None,
@@ -110,18 +113,17 @@ impl Drop for ClientHandler {
     fn drop(&mut self) {
         static FAILURES: LogLimit = LogLimit::new();
         let client = self.connection.address;
-        if self.was_unverifiable && self.login.credentials.is_none() {
-            let cause = SshAuthError::Unavailable.to_string();
-            self.connection.server.rejections.count(
-                Access::Read,
-                RequestOutcome::Unavailable,
-                &cause,
-            );
+        let server = &self.connection.server;
+        let has_failed = self.has_tried_login && !self.connection.authenticated.is_cancelled();
+        let cause = if self.was_unverifiable && self.login.credentials.is_none() {
+            Some(SshAuthError::Unavailable.to_string())
+        } else {
+            server.authorizer.ssh_trust_failure().filter(|_| has_failed && self.has_offered_key)
+        };
+        if let Some(cause) = cause {
+            server.rejections.count(Access::Read, RequestOutcome::Unavailable, &cause);
         }
-        if self.has_tried_login
-            && !self.connection.authenticated.is_cancelled()
-            && let Some(suppressed) = FAILURES.allow(client)
-        {
+        if has_failed && let Some(suppressed) = FAILURES.allow(client) {
             let rejections = self.login.rejections.trim_end();
             tracing::warn!(%client, rejections, suppressed, "SSH login failed");
         }
@@ -161,6 +163,7 @@ impl Handler for ClientHandler {
         if matches!(offer.algorithm, Algorithm::Rsa { hash: None }) {
             return Ok(self.reject(offer.public_key, &SshAuthError::Weak));
         }
+        self.has_offered_key = true;
         let Connection { server, address, .. } = &*self.connection;
         // russh passes only the key of a certificate, so any offer might be a valid certificate.
         if server.authorizer.accepts_ssh_certificates().await {

@@ -215,3 +215,24 @@ async fn a_read_that_no_replica_can_verify_is_repeated_with_a_newer_route() {
     assert_eq!(text, "served by fs-0");
     fixture.close().await;
 }
+
+#[tokio::test]
+async fn a_client_that_gives_up_has_been_failed_only_if_the_agents_were_silent_for_long() {
+    let minute = Duration::from_mins(1);
+    let settings = RouterSettings { per_try_timeout: minute, deadline: minute, ..settings() };
+    let authorizer = Authorizer::new(Some(Access::Read), None);
+    let fixture = Fixture::start(&[AgentBehaviour::Hang], authorizer, settings).await;
+    let give_up_after = async |seconds| {
+        let fetch = tokio::time::timeout(Duration::from_secs(seconds), fixture.fetch(vec![1]));
+        assert!(fetch.await.is_err());
+    };
+    tokio::join!(give_up_after(3), give_up_after(12));
+    let is_counted = async || {
+        let metrics = fixture.metrics.text();
+        [r#"outcome="abandoned"} 1"#, r#"outcome="unavailable"} 1"#]
+            .iter()
+            .all(|count| metrics.contains(count))
+    };
+    trued_testkit::wait_until_async("both reads are counted", minute, is_counted).await;
+    fixture.close().await;
+}

@@ -18,7 +18,7 @@ use crate::replica::fetch_cache::{SpoolItem, SpoolReader};
 use crate::replica::pins::PackPin;
 use crate::traffic::operation_log::PendingOperation;
 
-/// Interval between keepalives before the first output. Well below a router's timeout for one try.
+/// Interval between keepalives. Well below a router's timeout for one try.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(500);
 /// Limits the wait for the first output to a minute, because a disk can block for ever.
 const MAX_KEEPALIVES: u32 = 120;
@@ -99,14 +99,14 @@ impl Drop for ReadResponse {
     }
 }
 
-/// Adds empty frames until the first one arrives, so that a router can tell slow from dead.
+/// Adds empty frames to each pause, so that a router can tell slow from dead.
 pub(super) fn with_keepalives(frames: BoxStream<'static, Frame>) -> impl Stream<Item = Frame> {
     stream::unfold((frames, MAX_KEEPALIVES), |(mut frames, remaining)| async move {
         if remaining == 0 {
-            return Some((frames.next().await?, (frames, 0)));
+            return Some((frames.next().await?, (frames, MAX_KEEPALIVES)));
         }
         match tokio::time::timeout(KEEPALIVE_INTERVAL, frames.next()).await {
-            Ok(frame) => Some((frame?, (frames, 0))),
+            Ok(frame) => Some((frame?, (frames, MAX_KEEPALIVES))),
             Err(_) => Some((Frame::Data(Bytes::new()), (frames, remaining - 1))),
         }
     })

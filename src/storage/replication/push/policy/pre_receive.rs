@@ -10,8 +10,10 @@
 //! program prints as its last line. Any other exit status or a 4xx response rejects the whole push,
 //! using the last line of output as the message. The hook fails closed: the push is rejected if the
 //! hook is unavailable or its output cannot be parsed, since truncated output might name any ref.
+//! Exit status 126 or 127 means that it is unavailable.
 
 use super::Rejections;
+use super::hook_health::HookHealth;
 use crate::push::PushSettings;
 use crate::push::commands::ReceivePackRequest;
 use anyhow::Context as _;
@@ -40,6 +42,15 @@ pub struct PreReceiveHook {
     pub(in crate::push) timeout: Duration,
     /// Whether the hook needs access to the pushed objects.
     pub needs_objects: bool,
+    pub health: HookHealth,
+}
+
+/// Why a run did not accept a push.
+enum HookError {
+    /// The hook's message for the client.
+    Refused(String),
+    /// What went wrong, for the operator.
+    Failed(String),
 }
 
 /// How the hook is invoked: as a program at an absolute path, or by an HTTP POST.
@@ -114,7 +125,8 @@ impl PreReceiveHook {
                 .context("cannot create an HTTP client")?;
             HookKind::Url(http, url)
         };
-        Ok(Some(Self { kind, timeout, needs_objects: settings.pre_receive_objects }))
+        let needs_objects = settings.pre_receive_objects;
+        Ok(Some(Self { kind, timeout, needs_objects, health: HookHealth::default() }))
     }
 
     /// Runs the hook. `objects` tells it where to read the pushed objects.
@@ -125,6 +137,35 @@ impl PreReceiveHook {
         request: &ReceivePackRequest,
         objects: Option<&PushedObjects>,
     ) -> Result<Rejections, Refusal> {
+        match self.run(repository, pusher, request, objects).await {
+            Ok(rejections) => {
+                match rejections.values().next() {
+                    Some(first) if rejections.len() == request.commands.len() => {
+                        self.health.record_refusal(&first.reason);
+                    }
+                    _ => self.health.record_acceptance(),
+                }
+                Ok(rejections)
+            }
+            Err(HookError::Refused(reason)) => {
+                self.health.record_refusal(&reason);
+                Err(Refusal::forbidden(reason))
+            }
+            Err(HookError::Failed(reason)) => {
+                tracing::warn!(reason, "pre-receive hook failed");
+                self.health.record_failure(reason);
+                Err(Refusal::unavailable("the pre-receive hook is unavailable: try again"))
+            }
+        }
+    }
+
+    async fn run(
+        &self,
+        repository: &Repository,
+        pusher: &str,
+        request: &ReceivePackRequest,
+        objects: Option<&PushedObjects>,
+    ) -> Result<Rejections, HookError> {
         let input = HookInput {
             version: 1,
             repository: &repository.name,
@@ -155,7 +196,7 @@ impl PreReceiveHook {
         request: &ReceivePackRequest,
         max_memory: Option<ByteSize>,
         reaper: &TaskTracker,
-    ) -> Result<Rejections, Refusal> {
+    ) -> Result<Rejections, HookError> {
         // The file's owner or mode may have changed since startup.
         let path = match subprocess::check_executable(path) {
             Ok(path) => path,
@@ -172,10 +213,14 @@ impl PreReceiveHook {
                 Some(line) => parse_output(line, request),
                 None => hook_unavailable("last output line is too long"),
             },
-            Termination::Exit(code) if exit.message.is_empty() => {
-                Err(Refusal::forbidden(format!("rejected by the pre-receive hook ({code})")))
+            // A shell exits with these if it cannot run a program.
+            Termination::Exit(code @ (126 | 127)) => {
+                hook_unavailable(&format!("exited with {code}: {}", exit.message))
             }
-            Termination::Exit(_) => Err(Refusal::forbidden(exit.message)),
+            Termination::Exit(code) if exit.message.is_empty() => {
+                Err(HookError::Refused(format!("rejected by the pre-receive hook ({code})")))
+            }
+            Termination::Exit(_) => Err(HookError::Refused(exit.message)),
             Termination::Signal => hook_unavailable("killed by a signal"),
             Termination::TimedOut => {
                 hook_unavailable(&format!("timed out after {} s", self.timeout.as_secs()))
@@ -190,7 +235,7 @@ async fn post_to_hook(
     url: &reqwest::Url,
     input: Vec<u8>,
     request: &ReceivePackRequest,
-) -> Result<Rejections, Refusal> {
+) -> Result<Rejections, HookError> {
     let sent =
         http.post(url.clone()).header("content-type", "application/json").body(input).send().await;
     let mut response = match sent {
@@ -219,7 +264,7 @@ async fn post_to_hook(
             Some(last_line) => sanitize_reason(last_line),
             None => format!("rejected by the pre-receive hook ({status})"),
         };
-        Err(Refusal::forbidden(reason))
+        Err(HookError::Refused(reason))
     } else {
         hook_unavailable(&format!("returned status {status}"))
     }
@@ -227,7 +272,7 @@ async fn post_to_hook(
 
 /// Parses the per-ref rejections in the hook's output. Output that does not start with `{` rejects
 /// nothing.
-fn parse_output(text: &str, request: &ReceivePackRequest) -> Result<Rejections, Refusal> {
+fn parse_output(text: &str, request: &ReceivePackRequest) -> Result<Rejections, HookError> {
     let text = text.trim();
     let output =
         if text.starts_with('{') { serde_json::from_str(text) } else { Ok(HookOutput::default()) };
@@ -251,10 +296,8 @@ fn sanitize_reason(text: &str) -> String {
     text.chars().map(|ch| if ch.is_control() { ' ' } else { ch }).take(MAX_REASON_CHARS).collect()
 }
 
-/// Logs `reason` for the operator and returns a generic message for the client.
-fn hook_unavailable(reason: &str) -> Result<Rejections, Refusal> {
-    tracing::warn!(reason, "pre-receive hook failed");
-    Err(Refusal::unavailable("the pre-receive hook is unavailable: try again"))
+fn hook_unavailable(reason: &str) -> Result<Rejections, HookError> {
+    Err(HookError::Failed(reason.to_owned()))
 }
 
 fn hook_command(command: &RefCommand) -> HookCommand<'_> {

@@ -152,6 +152,14 @@ impl SshTrust {
         Arc::clone(&loaded.lists)
     }
 
+    /// Returns why the CA file was unreadable at the last reload, unless one is in progress.
+    pub(super) fn unreadable_authorities(&self) -> Option<String> {
+        let loaded = self.loaded.try_lock().ok()?;
+        let FileContents { path, text } = loaded.contents.user_ca.as_ref()?;
+        let error = text.as_ref().err()?;
+        Some(format!("cannot read ssh.user_ca_file {}: {error}", path.display()))
+    }
+
     /// Makes the next request reload the files.
     #[cfg(test)]
     pub(super) async fn expire(&self) {
