@@ -47,7 +47,9 @@ pub use description::{DescriptionUpdate, MAX_DESCRIPTION_BYTES, description_dige
 pub use error::{RpcError, RpcErrorCode};
 pub use fork::{ForkRequest, ForkResponse};
 pub use import::{ImportRequest, ImportResponse, PackResponse};
-pub use inventory::{InventoryEntry, InventoryPage, QuarantineEntry, QuarantinePage};
+pub use inventory::{
+    InventoryEntry, InventoryPage, QuarantineEntry, QuarantinePage, StoredVersion,
+};
 pub use maintenance::{
     ChecksumRequest, ChecksumResponse, PackStats, PruneRequest, PruneResponse, RepackResponse,
     ScrubRequest, VerifyResponse,

@@ -147,6 +147,11 @@ impl Controller {
         tasks
             .spawn("recover", move |stop| recover::run(Arc::clone(&context), client.clone(), stop));
         let context = Arc::clone(&shared);
+        let client = agents.clone();
+        tasks.spawn("credited-pushes", move |stop| {
+            observe::credited_pushes::run(Arc::clone(&context), client.clone(), stop)
+        });
+        let context = Arc::clone(&shared);
         tasks.spawn("records", move |stop| {
             distribution::records::run(Arc::clone(&context), agents.clone(), stop)
         });

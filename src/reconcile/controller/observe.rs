@@ -41,6 +41,7 @@ use traffic::{TrafficCollector, TrafficCursor};
 
 pub mod assessment;
 mod comparisons;
+pub(crate) mod credited_pushes;
 pub mod detector;
 mod inventory;
 mod log;

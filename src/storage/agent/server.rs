@@ -108,6 +108,7 @@ fn short_calls() -> Vec<Handler> {
         Handler::new(metadata::exchange_revocations),
         Handler::new(metadata::traffic),
         Handler::new(metadata::inventory),
+        Handler::new(metadata::versions),
         Handler::new(metadata::contents),
         Handler::new(metadata::list_quarantine),
         Handler::new(metadata::epochs),

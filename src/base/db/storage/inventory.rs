@@ -6,6 +6,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use sqlx::types::Json;
 use trued_model::Millis;
+use trued_model::Timestamp;
 use trued_model::id::{FileserverId, RepositoryId};
 
 use crate::engine::transaction::{Tx, retry_conflicts};
@@ -123,6 +124,38 @@ pub async fn rolled_back(
         .bind(Json(version_rows(journalled)))
         .bind(Millis::from(RECENT_PUSH))
         .scalars()
+        .await
+}
+
+/// A position in the log of closed pushes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, sqlx_macros::FromRow)]
+pub struct ClosedPush {
+    pub closed_at: Timestamp,
+    pub id: i64,
+    pub repository_id: RepositoryId,
+}
+
+/// Returns up to `limit` pushes that closed after `after`, in that order. Omits the recent ones,
+/// whose repositories [`rolled_back`] would skip.
+pub async fn settled_pushes(
+    db: &Database,
+    after: (Timestamp, i64),
+    limit: i64,
+) -> Result<Vec<ClosedPush>> {
+    let sql = r"/* inventory::settled_pushes */
+        SELECT closed_at, id, repository_id
+          FROM pushes
+         WHERE (closed_at, id) > ($1, $2)
+           AND closed_at <= (SELECT now FROM clock) - $3
+         ORDER BY closed_at, id
+         LIMIT $4";
+    let (closed_at, id) = after;
+    db.read(sql)
+        .bind(closed_at)
+        .bind(id)
+        .bind(Millis::from(RECENT_PUSH))
+        .bind(limit)
+        .fetch_all()
         .await
 }
 

@@ -22,8 +22,8 @@ use super::{
     MAX_DESCRIPTION_BYTES, Manifest, PackResponse, PruneRequest, PruneResponse, PurgeRequest,
     PurgeResponse, QuarantinePage, QuarantineRequest, QuarantineResponse, ReadinessReport,
     RepackResponse, ReplicaIdentity, ReplicateRequest, ResyncRequest, RevocationExchange,
-    RevocationPage, SalvageRequest, ScrubRequest, SignedKeyList, TrustedComponents, VerifyResponse,
-    scope,
+    RevocationPage, SalvageRequest, ScrubRequest, SignedKeyList, StoredVersion, TrustedComponents,
+    VerifyResponse, scope,
 };
 use crate::grant::{Action, Endpoint};
 use crate::id::RepositoryId;
@@ -170,6 +170,17 @@ impl Call for ListInventory {
     type Scope = scope::Fileserver;
     type Request = InventoryQuery;
     type Response = InventoryPage;
+}
+
+/// Reads from disk the last version that each of some replicas has committed.
+#[derive(Debug)]
+pub struct ReadVersions;
+
+impl Call for ReadVersions {
+    const ROUTE: Route = Route::new(Post, "/v1/versions", Action::Observe);
+    type Scope = scope::Fileserver;
+    type Request = Vec<RepositoryId>;
+    type Response = Vec<StoredVersion>;
 }
 
 /// Pages through the replicas, and reads the identity, checksum and epochs of each from disk.

@@ -25,6 +25,16 @@ pub struct InventoryEntry {
     pub record_version: i64,
 }
 
+/// The last version that a replica has committed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StoredVersion {
+    pub repository: RepositoryId,
+    /// 0 if the replica is absent or its version is unreadable.
+    pub version: i64,
+    /// See [`InventoryEntry::generation`].
+    pub generation: i64,
+}
+
 /// One page of inventory entries with a generation above `since`, ordered by repository ID and
 /// starting after `after`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -33,7 +33,7 @@ use std::sync::Arc;
 use tokio::time::Instant;
 use trued_model::id::RepositoryId;
 use trued_model::record::RecordLineage;
-use trued_model::wire::{InventoryEntry, InventoryPage};
+use trued_model::wire::{InventoryEntry, InventoryPage, StoredVersion};
 use trued_model::{ByteSize, Timestamp};
 
 /// Maximum number of entries in a page.
@@ -381,6 +381,13 @@ impl Inventory {
             });
         }
         page
+    }
+
+    /// Blocks.
+    pub(crate) fn stored_version(&self, repository: RepositoryId) -> StoredVersion {
+        let generation = self.inner.lock().entries.get(&repository).map(|entry| entry.generation);
+        let version = self.committed_version(repository);
+        StoredVersion { repository, version, generation: generation.unwrap_or(0) }
     }
 
     pub(crate) fn progress(&self) -> ScanProgress {

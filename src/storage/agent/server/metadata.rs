@@ -13,7 +13,7 @@ use trued_model::record::PutRecordsResponse;
 use trued_model::traffic::TrafficMinute;
 use trued_model::wire::{
     AgentStatus, ChecksumResponse, ContentsPage, EpochsResponse, InventoryPage, QuarantinePage,
-    RevocationPage, RpcError, RpcErrorCode, StoredReplica, TrustedComponents, calls,
+    RevocationPage, RpcError, RpcErrorCode, StoredReplica, StoredVersion, TrustedComponents, calls,
 };
 
 use super::guards::{check_same_repository, fence, lock_exclusive};
@@ -105,6 +105,16 @@ async fn access_file<T: Send + 'static>(
     result.map_err(|error| {
         RpcError::new(RpcErrorCode::Failed, format!("cannot access {name}: {error}"))
     })
+}
+
+pub(super) async fn versions(
+    agent: Arc<AgentState>,
+    mut call: Authorized<calls::ReadVersions>,
+) -> Result<Json<Vec<StoredVersion>>, RpcError> {
+    let ids = call.json().await?;
+    let inventory = Arc::clone(&agent.store.inventory);
+    let read = move || Ok(ids.into_iter().map(|id| inventory.stored_version(id)).collect());
+    crate::disk::blocking(read).await.map(Json)
 }
 
 pub(super) async fn inventory(

@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 const ROUTES: &str = "\
     GET /v1/status observe
     GET /v1/inventory observe
+    POST /v1/versions observe
     GET /v1/traffic observe
     GET /v1/trusted-keys observe
     GET /v1/contents observe
