@@ -259,12 +259,25 @@ impl ChaosFleet {
 
     /// Starts or restarts a component.
     pub fn start_component(&mut self, node: usize) {
+        self.start_component_with(node, &[]);
+    }
+
+    /// Starts an agent with the key and address of `node` on another node, and with another root.
+    pub fn start_clone(&self, node: usize, on: usize, root: &Path) -> Process {
+        let arguments = &self.components[node].arguments;
+        let (_, before_root) = arguments.split_last().expect("the root is last");
+        Process::start(self.network.command_on(on, &program()).args(before_root).arg(root))
+    }
+
+    /// Like [`Self::start_component`], with settings that name files.
+    pub fn start_component_with(&mut self, node: usize, settings: &[(&str, &Path)]) {
         let component = &self.components[node];
         let mut command = self.network.command_on(node, &program());
         command
             .args(&component.arguments)
             .env("NO_COLOR", "1")
             .envs([trued_testkit::process::TRUST_LOOPBACK])
+            .envs(settings.iter().copied())
             .env_remove("TRUED_URL")
             .current_dir(&self.directory);
         if (FIRST_ROUTER..FIRST_AGENT).contains(&node) {

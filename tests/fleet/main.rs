@@ -27,6 +27,7 @@ mod lfs_copies;
 mod model;
 mod network;
 mod operations;
+mod outages;
 mod promises;
 mod quiet_faults;
 mod residency;
@@ -196,6 +197,25 @@ fn health_is_true_with_default_schedules() {
 
 #[test]
 #[ignore = "runs with --full"]
+fn health_and_history_miss_no_outage() {
+    let _machine = MACHINE.lock();
+    if network::rerun_in_namespace("health_and_history_miss_no_outage") {
+        return;
+    }
+    let directory = tempfile::tempdir().expect("create directory");
+    let lfs_store = LfsStore::selected();
+    let Some(mut fleet) = ChaosFleet::start(directory.path(), None, Schedules::Default, lfs_store)
+    else {
+        return trued_testkit::skip("PostgreSQL or Redis is not installed");
+    };
+    let model = new_model(&fleet, MAX_UNREPORTED);
+    keeping_logs(&mut fleet, |fleet| outages::run(fleet, &model))
+        .unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+    report_summary(&model, &FaultInjector::default(), 0);
+}
+
+#[test]
+#[ignore = "runs with --full"]
 fn lagging_standby_heals_itself() {
     let _machine = MACHINE.lock();
     if network::rerun_in_namespace("lagging_standby_heals_itself") {
@@ -299,6 +319,7 @@ fn run(
     convergence::check_leftovers(fleet, model, convergence::RECOVERY_TIMEOUT);
     resources.check_growth(fleet, &model.judge);
     if let Some(audit) = &mut health_audit {
+        outages::run(fleet, model);
         quiet_faults::run(fleet, model, audit, QUICK_SCHEDULE);
     }
     // The history has the times of the database's clock.

@@ -157,6 +157,24 @@ impl Network {
         assert!(sh(&format!("ip {namespace} neigh {change}")), "{link:?}");
     }
 
+    /// Silently drops the full-size packets that are sent to a node, or delivers them again.
+    pub fn drop_full_packets(senders: &[Option<usize>], to: usize, is_dropping: bool) {
+        // The kernel does not apply a link's MTU to a packet that it has yet to segment.
+        let segments = if is_dropping { 1 } else { u16::MAX };
+        for sender in senders {
+            let device =
+                sender.map_or("link set br0".to_owned(), |n| format!("-n p{n} link set eth0"));
+            assert!(sh(&format!("ip {device} gso_max_segs {segments}")));
+        }
+        assert!(sh(&format!("ip link set v{to} mtu {}", if is_dropping { 1_490 } else { 1_500 })));
+    }
+
+    /// Makes a node answer its own packets to `address`, or stops that.
+    pub fn claim_address(node: usize, address: &str, is_claimed: bool) {
+        let change = if is_claimed { "add" } else { "del" };
+        assert!(sh(&format!("ip -n p{node} addr {change} {address}/32 dev lo")));
+    }
+
     /// Drops a node's packets to a port of any host, or delivers them again.
     pub fn cut_port(node: usize, port: u16, is_cut: bool) {
         let change = if is_cut { "add" } else { "del" };

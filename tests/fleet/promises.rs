@@ -23,6 +23,8 @@ pub enum Promise {
     /// If a repository keeps failing its clients for [`MAX_UNREPORTED`], other than by a deliberate
     /// refusal, status is not `HEALTH_OK`. Nor is it while a leftover waits for a person.
     HealthIsTrue,
+    /// The history shows a fileserver's outage, with about its real duration.
+    HistoryIsTrue,
     /// After the faults stop, the fleet converges unaided.
     Converges,
     /// No replica is created where a strict rule forbids it, and no operator can change that.
