@@ -25,7 +25,7 @@ CREATE UNIQUE INDEX event_log_ongoing ON event_log (kind, subject, event) WHERE 
 CREATE VIEW events AS
   SELECT at, ended_at, COALESCE(ended_at, (SELECT now FROM clock)) - at AS duration_ms,
          kind, subject, event, CAST(NULL AS TEXT) AS actor,
-         CASE WHEN kind = 'repair' THEN succeeded || ' succeeded, ' || failed || ' failed'
+         CASE WHEN kind = 'repair' THEN succeeded || ' succeeded and ' || failed || ' failed'
               ELSE message END AS message
     FROM event_log
    UNION ALL

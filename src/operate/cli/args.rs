@@ -7,7 +7,7 @@
 mod blank;
 mod time;
 
-pub(crate) use time::parse_past_time;
+pub(crate) use time::{parse_past_time, parse_start_time};
 
 use crate::failure::CliError;
 use clap::{Args, Parser, ValueEnum};

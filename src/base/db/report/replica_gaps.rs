@@ -26,6 +26,9 @@ pub struct ReplicaGap {
     pub fileserver: String,
     /// How the gap began: `offline`, `empty` or `out of sync`.
     pub cause: String,
+    /// Whether the gap ended with a copy on another fileserver.
+    #[sqlx(skip)]
+    pub is_replaced: bool,
 }
 
 impl ReplicaGap {
@@ -33,8 +36,11 @@ impl ReplicaGap {
         self.until.unwrap_or(NEVER)
     }
 
-    fn end_by(&mut self, time: Timestamp) {
-        self.until = Some(self.end().min(time)).filter(|end| *end != NEVER);
+    fn replace_at(&mut self, time: Timestamp) {
+        if time < self.end() {
+            self.until = Some(time);
+            self.is_replaced = true;
+        }
     }
 }
 
@@ -74,7 +80,7 @@ pub async fn of(db: &Database, repository: RepositoryId) -> Result<Vec<ReplicaGa
         let outages: Vec<ReplicaGap> = query.bind(tenure.until).bind(MAX_ROWS).fetch_all().await?;
         for mut outage in outages {
             outage.since = outage.since.max(tenure.since);
-            outage.end_by(tenure.until);
+            outage.replace_at(tenure.until);
             gaps.push(outage);
         }
     }
@@ -83,7 +89,7 @@ pub async fn of(db: &Database, repository: RepositoryId) -> Result<Vec<ReplicaGa
     for copy in placements.iter().rev().filter(|placement| placement.dropped_from.is_none()) {
         // A new replica replaces one missing replica.
         if let Some(gap) = gaps.iter_mut().find(|gap| gap.since < copy.at && copy.at < gap.end()) {
-            gap.end_by(copy.at);
+            gap.replace_at(copy.at);
         }
     }
     Ok(gaps.into_iter().rev().take(MAX_GAPS).collect())
@@ -120,6 +126,7 @@ fn join_overlapping(mut gaps: Vec<ReplicaGap>) -> Vec<ReplicaGap> {
         match joined.iter_mut().rfind(|earlier| earlier.fileserver == gap.fileserver) {
             Some(earlier) if gap.since <= earlier.end() => {
                 earlier.until = earlier.until.zip(gap.until).map(|(one, other)| one.max(other));
+                earlier.is_replaced |= gap.is_replaced;
             }
             _ => joined.push(gap),
         }

@@ -18,8 +18,15 @@ const MAX_ROWS: usize = 100_000;
 const MAY_BE_CUT: [&str; 3] = ["lfs_missing_copies", "lfs_objects", "traffic"];
 const MAX_BYTES: usize = 128 << 20;
 /// Tables of which only the newest rows are copied.
-const HISTORIES: [&str; 6] =
-    ["attempt_history", "audit_log", "evaluations", "finding_history", "webhook_events", "pushes"];
+const HISTORIES: [&str; 7] = [
+    "attempt_history",
+    "audit_log",
+    "evaluations",
+    "event_log",
+    "finding_history",
+    "webhook_events",
+    "pushes",
+];
 const HISTORY_ROWS: i64 = 10_000;
 /// Published tables that the copy derives.
 const NOT_COPIED: [&str; 6] =
@@ -92,6 +99,8 @@ impl Table {
         };
         let is_recent = if HISTORIES.contains(&name) {
             format!("id > (SELECT max(id) FROM {name}) - {HISTORY_ROWS}")
+        } else if name == "backlog_history" {
+            format!("minute > (SELECT max(minute) FROM {name}) - {HISTORY_ROWS} * 60000")
         } else {
             "TRUE".to_owned()
         };

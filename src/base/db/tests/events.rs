@@ -59,7 +59,8 @@ async fn add_attempt(
 async fn gaps(db: &Database, id: RepositoryId) -> Vec<String> {
     let describe = |gap: &replica_gaps::ReplicaGap| {
         let until = gap.until.map(|until| until.as_millis().to_string()).unwrap_or_default();
-        format!("{} {} {}..{until}", gap.fileserver, gap.cause, gap.since.as_millis())
+        let end = if gap.is_replaced { " replaced" } else { "" };
+        format!("{} {} {}..{until}{end}", gap.fileserver, gap.cause, gap.since.as_millis())
     };
     replica_gaps::of(db, id).await.unwrap().iter().rev().map(describe).collect()
 }
@@ -157,7 +158,7 @@ on_each_engine! {
         assert_eq!(minutes, [&format!("2 1 {bytes} 1/1"), "0 - 0 0/1", "0 - 0 0/1"]);
         assert_eq!(
             listed(db, EventFilter::default()).await,
-            ["resync ran: 1 succeeded, 0 failed", "resync ran: 2 succeeded, 1 failed"]
+            ["resync ran: 1 succeeded and 0 failed", "resync ran: 2 succeeded and 1 failed"]
         );
     }
 
@@ -193,7 +194,12 @@ on_each_engine! {
 
         assert_eq!(
             gaps(db, id).await,
-            ["fs1 offline 200..260", "fs2 offline 300..353", "fs3 offline 600..650", "fs4 offline 800.."]
+            [
+                "fs1 offline 200..260",
+                "fs2 offline 300..353 replaced",
+                "fs3 offline 600..650 replaced",
+                "fs4 offline 800.."
+            ]
         );
     }
 }

@@ -1,40 +1,60 @@
 //! The spellings that every flag for a time accepts.
 
+use std::time::Duration;
+
 use chrono::{DateTime, Days, Local, NaiveDate, NaiveTime, TimeZone, Utc};
 use trued_model::Timestamp;
-use trued_model::settings::value;
 use trued_runtime::clock;
 
 const SPELLINGS: &str = "expected a time such as 2h, yesterday, 'yesterday 12:00', 2026-03-01 or \
                          2026-03-01T08:00:00Z";
+/// How far ahead of this machine's clock a time from the fleet's own output may be.
+const CLOCK_SKEW: Duration = Duration::from_mins(1);
 
 /// Parses a time. A duration such as `2h` means that long ago.
 pub(crate) fn parse_past_time(text: &str) -> Result<Timestamp, &'static str> {
     parse(text, clock::now(), &Local)
 }
 
+/// Parses the start of a period. One in the future would select nothing, and so hide a mistake.
+pub(crate) fn parse_start_time(text: &str) -> Result<Timestamp, &'static str> {
+    Some(parse_past_time(text)?)
+        .filter(|start| *start <= clock::now() + CLOCK_SKEW)
+        .ok_or("this time is in the future; a time without a day is today's")
+}
+
 /// Parses a time. A duration such as `2h` means that long from now.
 pub(crate) fn parse_future_time(text: &str) -> Result<Timestamp, &'static str> {
-    let from_now = value::duration(text.trim()).map(|length| clock::now() + length);
+    let from_now = humantime::parse_duration(text.trim()).map(|length| clock::now() + length);
     from_now.or_else(|_| parse_past_time(text))
 }
 
 /// A time without a zone is in `local`, and a day without a time is its start.
 fn parse(text: &str, now: Timestamp, local: &impl TimeZone) -> Result<Timestamp, &'static str> {
+    // Before the text loses its case: `1M` is a month.
+    if let Ok(age) = humantime::parse_duration(text.trim().trim_end_matches("ago")) {
+        return Ok(now - age);
+    }
     let text = text.trim().to_ascii_lowercase();
     if text == "now" {
         return Ok(now);
     }
-    if let Ok(age) = value::duration(text.trim_end_matches("ago").trim_end()) {
-        return Ok(now - age);
+    // Thirteen digits are the milliseconds of JSON and SQL, and no other kind of time.
+    if let (13, Ok(millis)) = (text.len(), text.parse()) {
+        return Ok(Timestamp::from_millis(millis));
     }
-    if let Ok(time) = DateTime::parse_from_rfc3339(&text) {
+    if let Some(time) = text.parse::<DateTime<Utc>>().ok().filter(|_| starts_with_year(&text)) {
         return Ok(Timestamp::from_millis(time.timestamp_millis()));
     }
     match text.strip_suffix("utc").or_else(|| text.strip_suffix('z')) {
         Some(text) => parse_in_zone(text.trim_end(), now, &Utc),
         None => parse_in_zone(&text, now, local),
     }
+}
+
+/// Chrono would read 01-03-26 as a day of the year 1.
+fn starts_with_year(text: &str) -> bool {
+    text.find('-') == Some(4)
 }
 
 fn parse_in_zone(
@@ -49,9 +69,8 @@ fn parse_in_zone(
         .into_iter()
         .find_map(|(name, day)| Some((day, text.strip_prefix(name)?)))
         .or_else(|| {
-            // Chrono would read 01-03-26 as a day of the year 1.
             let (day, rest) = NaiveDate::parse_and_remainder(text, "%Y-%m-%d").ok()?;
-            (text.find('-') == Some(4)).then(|| (day, rest.strip_prefix('t').unwrap_or(rest)))
+            starts_with_year(text).then(|| (day, rest.strip_prefix('t').unwrap_or(rest)))
         })
         .unwrap_or((today, text));
 
@@ -89,6 +108,11 @@ mod tests {
             ("now", "2026-03-01 23:30:00Z"),
             ("2h", "2026-03-01 21:30:00Z"),
             ("2h ago", "2026-03-01 21:30:00Z"),
+            ("2 hours ago", "2026-03-01 21:30:00Z"),
+            ("1w", "2026-02-22 23:30:00Z"),
+            ("1M", "2026-01-30 12:56:24Z"),
+            ("1767772800000", "2026-01-07 08:00:00Z"),
+            ("2026-01-07 10:00:00 +0200", "2026-01-07 08:00:00Z"),
             ("today", "2026-03-01 22:00:00Z"),
             (" Yesterday ", "2026-02-28 22:00:00Z"),
             ("yesterday noon", "2026-03-01 10:00:00Z"),
@@ -106,8 +130,24 @@ mod tests {
     }
 
     #[test]
+    fn a_period_cannot_start_in_the_future() {
+        assert!(parse_start_time("now").is_ok());
+        assert!(parse_start_time("tomorrow noon").unwrap_err().contains("in the future"));
+    }
+
+    #[test]
     fn refuses_what_is_ambiguous_or_no_time() {
-        for text in ["", "z", "07/01/2027", "01-03-26", "2026-02-30", "yesterday 25:00", "todayx"] {
+        for text in [
+            "",
+            "z",
+            "07/01/2027",
+            "01-03-26",
+            "01-03-26 08:00:00Z",
+            "2026-02-30",
+            "yesterday 25:00",
+            "todayx",
+            "20260107",
+        ] {
             assert_eq!(parsed(text), Err(SPELLINGS), "{text}");
         }
     }

@@ -1,8 +1,8 @@
 //! `trued events`: shows the fleet's history.
 
-use crate::args::{GlobalArgs, parse_past_time};
+use crate::args::{GlobalArgs, parse_past_time, parse_start_time};
 use crate::client::ApiClient;
-use crate::failure::Exit;
+use crate::failure::{CliError, Exit};
 use crate::help::examples;
 use crate::output::{self, format_duration, format_timestamp, format_utc, single_line};
 use clap::Args;
@@ -15,7 +15,7 @@ use trued_model::event::EventKind;
 #[command(after_help = examples(&["trued events --since yesterday", "trued events --subject fs-2"]))]
 pub struct EventsArgs {
     /// Only events that lasted until this time or later, such as 2h, yesterday or 2026-03-01.
-    #[arg(long, value_parser = parse_past_time, value_name = "TIME")]
+    #[arg(long, value_parser = parse_start_time, value_name = "TIME")]
     pub since: Option<Timestamp>,
     /// Only events that began before this time.
     #[arg(long, value_parser = parse_past_time, value_name = "TIME")]
@@ -34,6 +34,9 @@ pub struct EventsArgs {
 
 pub async fn run(global: &GlobalArgs, args: EventsArgs) -> anyhow::Result<Exit> {
     let EventsArgs { since, until, kind, subject, limit } = args;
+    if since.zip(until).is_some_and(|(since, until)| since > until) {
+        return Err(CliError::usage("--since is later than --until").into());
+    }
     let query = EventQuery { since, until, kind, subject, limit: Some(limit) };
     let list = ApiClient::new(global)?.call_with(ListEvents, &query).await?;
     output::print_value(global.output, &list, || render(&list.events, list.now))?;

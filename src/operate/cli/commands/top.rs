@@ -1,6 +1,6 @@
 //! `trued top`: shows the heaviest repositories, users and addresses.
 
-use crate::args::{GlobalArgs, parse_past_time};
+use crate::args::{GlobalArgs, parse_start_time};
 use crate::client::ApiClient;
 use crate::failure::Exit;
 use crate::help::examples;
@@ -48,9 +48,8 @@ fn parse_age(text: &str) -> Result<Millis, &'static str> {
     if let Ok(age) = value::duration(text) {
         return Ok(age.into());
     }
-    // A time in the future gives a negative age, which the API rejects.
-    let since = parse_past_time(text)?;
-    Ok(Millis(clock::now().as_millis() - since.as_millis()))
+    let since = parse_start_time(text)?;
+    Ok(clock::now().since(since).into())
 }
 
 pub async fn run(global: &GlobalArgs, args: &TopArgs) -> anyhow::Result<Exit> {

@@ -275,8 +275,9 @@ fn write_history(text: &mut String, report: &SubjectReport) {
         let since = format_timestamp(gap.since, report.now);
         let length = format_duration(gap.until.unwrap_or(report.now).since(gap.since));
         let ongoing = if gap.until.is_none() { " so far" } else { "" };
-        let _ =
-            writeln!(text, "  {since}  for {length}{ongoing}: {} {}", gap.fileserver, gap.cause);
+        let end = if gap.is_replaced { ", then replaced" } else { "" };
+        let fault = format!("{} {}", gap.fileserver, gap.cause);
+        let _ = writeln!(text, "  {since}  for {length}{ongoing}: {fault}{end}");
     }
     if !report.events.is_empty() {
         text.push_str("\nEVENTS, latest first\n");

@@ -1,6 +1,6 @@
 //! `trued goal undo`: reverses a goal's lasting repairs, one page per request.
 
-use crate::args::{ChangeArgs, GlobalArgs, parse_past_time};
+use crate::args::{ChangeArgs, GlobalArgs, parse_start_time};
 use crate::client::ApiClient;
 use crate::failure::Exit;
 use crate::output;
@@ -14,7 +14,7 @@ pub struct UndoArgs {
     /// The goal, which may have been removed.
     goal: String,
     /// Only repairs from this time on, such as 2h, yesterday or 2026-03-01T08:00:00Z.
-    #[arg(long, value_parser = parse_past_time, value_name = "TIME")]
+    #[arg(long, value_parser = parse_start_time, value_name = "TIME")]
     since: Option<Timestamp>,
     #[command(flatten)]
     change: ChangeArgs,

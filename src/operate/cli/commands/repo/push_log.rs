@@ -2,7 +2,7 @@
 
 mod undo_many;
 
-use crate::args::{ChangeArgs, GlobalArgs, parse_past_time};
+use crate::args::{ChangeArgs, GlobalArgs, parse_past_time, parse_start_time};
 use crate::client::{ApiClient, pages};
 use crate::confirm::confirm_by_name;
 use crate::failure::{CliError, Exit};
@@ -71,12 +71,12 @@ pub struct PushSelectionArgs {
     #[arg(long, value_name = "USER")]
     pub user: Option<String>,
     /// Only pushes from this time on, such as 2h, yesterday or 2026-03-01T08:00:00Z.
-    #[arg(long, value_parser = parse_past_time, value_name = "TIME")]
+    #[arg(long, value_parser = parse_start_time, value_name = "TIME")]
     pub since: Option<Timestamp>,
     /// Only pushes before this time, in the same form.
     #[arg(long, value_parser = parse_past_time, value_name = "TIME")]
     pub until: Option<Timestamp>,
-    /// Only pushes that rewrote history, moved a tag or deleted a ref.
+    /// Only pushes that rewrote history, moved a tag or deleted a ref, or may have.
     #[arg(long)]
     pub forced: bool,
 }

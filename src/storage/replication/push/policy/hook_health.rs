@@ -24,7 +24,7 @@ struct State {
     refusals: Option<Refusals>,
 }
 
-/// The refusals since the last acceptance.
+/// The refusals since the last run that ended otherwise.
 #[derive(Debug)]
 struct Refusals {
     count: u64,
@@ -48,7 +48,7 @@ impl HookHealth {
     }
 
     pub(super) fn record_failure(&self, reason: String) {
-        self.0.lock().failure = Some((Instant::now(), reason));
+        *self.0.lock() = State { failure: Some((Instant::now(), reason)), refusals: None };
     }
 
     /// Returns why a recent run failed. Clients are not told.
