@@ -8,7 +8,8 @@ use crate::errors::cancelled;
 use crate::replica::packs::is_listable;
 use crate::replica::peer_connector::PeerConnector;
 use crate::replica::store::{ReplicaStore, SourceReplica};
-use futures::{FutureExt as _, StreamExt as _};
+use bytes::Bytes;
+use futures::{FutureExt as _, Stream, StreamExt as _};
 use reqwest::{Method, Response, StatusCode};
 use std::collections::HashSet;
 use std::path::Path;
@@ -38,6 +39,9 @@ const MAX_LIST_BYTES: usize = 1024 * 1024 * 1024;
 const MAX_ATTEMPTS: u32 = 4;
 /// Maximum attempts per file, including those that make progress.
 const MAX_TOTAL_ATTEMPTS: u32 = 100;
+/// A download is written once so much has arrived, or so long after the first unwritten byte.
+const BATCH_BYTES: usize = 256 << 10;
+const BATCH_DELAY: Duration = Duration::from_millis(10);
 /// Maximum number of files in a manifest.
 const MAX_FILES: usize = 5_000_000;
 
@@ -247,24 +251,27 @@ impl<'a> PeerClient<'a> {
         }
         let size = file.bytes.as_u64();
         let mut stream = response.bytes_stream();
+        let mut batch = Vec::new();
         loop {
-            let Some(next) = self.with_idle_timeout(stream.next()).await? else {
+            let Some(end) = self.with_idle_timeout(read_batch(&mut stream, &mut batch)).await?
+            else {
                 return Ok("the download timed out".to_owned());
             };
-            let chunk = match next {
-                None => return Ok("the download ended".to_owned()),
-                Some(Err(error)) => return Ok(error_chain(&error)),
-                Some(Ok(chunk)) => chunk,
-            };
-            *offset += chunk.len() as u64;
+            *offset += batch.len() as u64;
             if *offset > size {
                 return Ok("the file exceeded its listed size".to_owned());
             }
-            let write_error = |error| disk::io_error("cannot write", Path::new(&file.path), &error);
-            output.write_all(&chunk).await.map_err(write_error)?;
-            // Flush before reporting progress, so that a later attempt can resume from here.
-            output.flush().await.map_err(write_error)?;
-            on_chunk(chunk.len()).await;
+            if !batch.is_empty() {
+                let write_error =
+                    |error| disk::io_error("cannot write", Path::new(&file.path), &error);
+                output.write_all(&batch).await.map_err(write_error)?;
+                // Flush before reporting progress, so that a later attempt can resume from here.
+                output.flush().await.map_err(write_error)?;
+                on_chunk(batch.len()).await;
+            }
+            if let Some(reason) = end {
+                return Ok(reason);
+            }
         }
     }
 
@@ -400,5 +407,31 @@ enum RequestFailure {
 impl From<RpcError> for RequestFailure {
     fn from(rpc_error: RpcError) -> Self {
         Self::Permanent(rpc_error)
+    }
+}
+
+/// Replaces `batch` with the next bytes of a download, and describes its end if that follows them.
+/// TLS delivers 16 KiB at a time, and each write costs two changes of thread.
+async fn read_batch(
+    stream: &mut (impl Stream<Item = reqwest::Result<Bytes>> + Unpin),
+    batch: &mut Vec<u8>,
+) -> Option<String> {
+    batch.clear();
+    let mut next = stream.next().await;
+    let mut delay = std::pin::pin!(tokio::time::sleep(BATCH_DELAY));
+    loop {
+        match next {
+            None => return Some("the download ended".to_owned()),
+            Some(Err(error)) => return Some(error_chain(&error)),
+            Some(Ok(chunk)) => batch.extend_from_slice(&chunk),
+        }
+        if batch.len() >= BATCH_BYTES {
+            return None;
+        }
+        next = tokio::select! {
+            biased;
+            next = stream.next() => next,
+            () = &mut delay => return None,
+        };
     }
 }
