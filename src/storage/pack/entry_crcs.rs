@@ -15,7 +15,7 @@ const BUFFER_SIZE: usize = 128 * 1024;
 pub fn verify_entry_crcs(pack: &Path, hash: HashKind) -> Result<(), Declined> {
     const MISMATCH: &str = "an entry that does not match its index";
     let budget = &mut Budget::new(u64::MAX);
-    let index = Index::open(&pack.with_extension("idx"), hash)?;
+    let index = Index::in_memory(std::fs::read(pack.with_extension("idx"))?.into(), hash)?;
     let mut entries = Vec::with_capacity(index.objects());
     for position in 0..index.objects() {
         entries.push((index.offset_at(position, budget)?, index.crc_at(position, budget)?));

@@ -33,7 +33,7 @@ const MAX_TAG_DEPTH: usize = 16;
 
 /// The objects of a repository, with the packs that existed when it was opened.
 ///
-/// Large packs are mapped into memory on first use. A read error or truncation then raises SIGBUS,
+/// Large packs and indexes are mapped into memory. A read error or truncation then raises SIGBUS,
 /// so a process that must survive a bad disk cannot use this type.
 pub struct ObjectStore {
     directory: PathBuf,

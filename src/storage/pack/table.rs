@@ -6,12 +6,14 @@ use std::fs::File;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
+use memmap2::{Mmap, MmapOptions};
+
 use crate::Declined;
 use crate::budget::Budget;
 
 /// The largest file that is read whole at once.
 pub(crate) const SMALL_FILE_BYTES: u64 = 64 << 10;
-/// The largest file that is ever read whole: an index of about two million objects.
+/// The largest file that is ever mapped: an index of about two million objects.
 pub(crate) const MAX_LOADED_BYTES: usize = 64 << 20;
 /// What a read from a file is charged. It takes about as long as inflating so many bytes.
 const READ_COST: u64 = 256;
@@ -23,12 +25,12 @@ pub(crate) enum Table<'a> {
     Large(LargeFile),
 }
 
-/// A file that is loaded once the reads from it have cost as much as that does.
+/// A file that is mapped into memory once the reads from it have cost as much as that does.
 pub(crate) struct LargeFile {
     file: File,
     len: usize,
     reads: Cell<usize>,
-    loaded: OnceCell<Vec<u8>>,
+    loaded: OnceCell<Mmap>,
 }
 
 impl Table<'_> {
@@ -106,7 +108,10 @@ impl LargeFile {
         if self.len > MAX_LOADED_BYTES {
             return Err(Declined::Limit("the size of an index"));
         }
-        let bytes = read_at(&self.file, 0, self.len)?;
+        // SAFETY: git and trued replace these files, and never write to one. Only a process that
+        // may die of SIGBUS opens one, as for the packs of an `ObjectStore`.
+        #[expect(unsafe_code, reason = "copying an index costs more than a listing's lookups")]
+        let bytes = unsafe { MmapOptions::new().len(self.len).map(&self.file) }?;
         Ok(self.loaded.get_or_init(|| bytes))
     }
 }
