@@ -161,13 +161,13 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_slow_listing_sends_only_keepalives_before_its_output() {
+    async fn keepalives_fill_each_pause_and_precede_the_prefix() {
         let slow = stream::iter(["a", "b"]).then(|text| async move {
             tokio::time::sleep(KEEPALIVE_INTERVAL * 5 / 2).await;
             Frame::Data(text.into())
         });
         let frames = with_prefix(b"header", with_keepalives(slow.boxed()).boxed());
-        let expected = ["", "", "header", "a", "b"].map(|text| Frame::Data(text.into()));
+        let expected = ["", "", "header", "a", "", "", "b"].map(|text| Frame::Data(text.into()));
         assert_eq!(frames.collect::<Vec<_>>().await, expected);
     }
 
