@@ -785,8 +785,12 @@ fn find_quorum(
     let rejected =
         failed.iter().filter_map(|(_, error)| rejection_message(error)).collect::<Vec<_>>();
     // Replicas differ in size, and the largest must not go out of sync for that.
-    if let Some(message) = rejected.iter().find(|message| is_repository_full(message)) {
-        return Err(Refusal::invalid_pack(*message));
+    if let Some(full) = rejected.iter().find(|message| is_repository_full(message)) {
+        // Only the lead reads a large pack, and so knows that an oversized object is the cause.
+        let cause = rejected
+            .iter()
+            .find(|message| is_limit_exceeded(message) && !is_repository_full(message));
+        return Err(Refusal::invalid_pack(*cause.unwrap_or(full)));
     }
 
     let received = results.len();
