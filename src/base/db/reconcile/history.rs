@@ -264,15 +264,17 @@ const EXPIRE_FLEET_EVENTS: &str = r"/* history::fleet_events */
 // Limits keep the remaining tables small. Where a row can be renewed under its key, the
 // outer condition spares one that is renewed during the statement.
 
+/// With outdated statistics, PostgreSQL would run the subquery of an `IN` for every token.
 const EXPIRE_TOKENS: &str = r"/* history::tokens */
     DELETE FROM tokens
-     WHERE hash IN (SELECT t.hash
-                      FROM tokens t
-                     WHERE (t.expires_at < $1 OR t.revoked_at < $1)
-                       AND NOT EXISTS (SELECT 1
-                                         FROM audit_log a
-                                        WHERE t.kind = 'api' AND a.actor = t.name)
-                     LIMIT $2)";
+     WHERE hash {sqlite: IN}{postgres: = ANY (ARRAY} (
+             SELECT t.hash
+               FROM tokens t
+              WHERE (t.expires_at < $1 OR t.revoked_at < $1)
+                AND NOT EXISTS (SELECT 1
+                                  FROM audit_log a
+                                 WHERE t.kind = 'api' AND a.actor = t.name)
+              LIMIT $2){postgres: )}";
 
 const EXPIRE_SSH_KEYS: &str = r"/* history::ssh_keys */
     DELETE FROM ssh_keys
