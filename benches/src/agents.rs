@@ -331,6 +331,7 @@ async fn verify(State(agents): AgentsState, Path((_, id)): ReplicaPath) -> Respo
         ByteSize::ZERO,
         VerifyResponse {
             checksum: Some(fixed_checksum()),
+            refs: Some(1),
             problem: None,
             journal_version: 0,
             bytes: synthetic_fleet::bytes(id),

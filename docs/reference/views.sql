@@ -9,6 +9,26 @@ CREATE VIEW backup_details AS
          (SELECT e.id FROM expirable_backup_chains e WHERE e.id = c.id) IS NOT NULL AS expirable
     FROM backup_chains c;
 
+-- From migrations/0340_facts/postgres.sql.
+CREATE VIEW branch_rule_details AS
+  SELECT r.value ->> 'name' AS rule, r.value -> 'repositories' AS repository_patterns,
+         r.value -> 'labels' AS labels, r.value -> 'refs' AS ref_patterns,
+         NULLIF(r.value -> 'users', 'null') AS user_patterns,
+         CAST(r.value ->> 'allow_force_push' AS BOOLEAN) AS allow_force_push,
+         CAST(r.value ->> 'allow_deletion' AS BOOLEAN) AS allow_deletion
+    FROM branch_rules b, jsonb_array_elements(CAST(b.rules AS JSONB)) r
+   WHERE b.id = 1;
+
+-- From migrations/0340_facts/sqlite.sql.
+CREATE VIEW branch_rule_details AS
+  SELECT r.value ->> 'name' AS rule, r.value ->> 'repositories' AS repository_patterns,
+         r.value ->> 'labels' AS labels, r.value ->> 'refs' AS ref_patterns,
+         r.value ->> 'users' AS user_patterns,
+         r.value ->> 'allow_force_push' AS allow_force_push,
+         r.value ->> 'allow_deletion' AS allow_deletion
+    FROM branch_rules b, json_each(b.rules) r
+   WHERE b.id = 1;
+
 -- From migrations/0100_baseline/views.sql.
 -- repository_redundancy restricted to candidates. A recheck reads that view in place of this one,
 -- so both must return the same values.
@@ -79,6 +99,20 @@ CREATE VIEW countable_replicas AS
     FROM replicas r
    WHERE r.state = 'live'
      AND r.fileserver_id NOT IN (SELECT id FROM fileservers WHERE NOT counts_for_replication);
+
+-- From migrations/0340_facts/tables.sql.
+CREATE VIEW disk_growth AS
+  SELECT f.id AS fileserver_id, f.name AS fileserver, f.disk_used, f.disk_free, m.minute AS since,
+         CAST((f.disk_used - m.disk_used) * 86400000.0 / (f.seen_at - m.minute) AS BIGINT)
+           AS bytes_per_day,
+         CASE WHEN f.disk_used > m.disk_used
+              THEN CAST(f.disk_free AS DOUBLE PRECISION) / (f.disk_used - m.disk_used)
+                   * (f.seen_at - m.minute) / 86400000 END AS days_left
+    FROM fileservers f
+    JOIN fileserver_minutes m
+      ON m.fileserver_id = f.id
+     AND m.minute = (SELECT min(minute) FROM fileserver_minutes WHERE fileserver_id = f.id)
+   WHERE f.seen_at >= m.minute + 3600000;
 
 -- From migrations/0100_baseline/views.sql.
 -- Repositories whose backup is out of date, including removed and purged ones.
@@ -616,6 +650,63 @@ CREATE VIEW possible_placements AS
    CROSS JOIN fileservers f
     JOIN racks k ON k.id = f.rack_id;
 
+-- From migrations/0340_facts/postgres.sql.
+-- The patterns of a rule become one regular expression. OFFSET 0 has it built only once.
+CREATE VIEW protected_repositories AS
+  SELECT p.id AS repository_id, p.name AS repository, p.owner, r.rule
+    FROM repositories p
+    JOIN (SELECT rule, labels,
+                 (SELECT string_agg(replace(replace(
+                           regexp_replace(pattern, '([][\\^$.|?*+(){}])', '\\\1', 'g'),
+                           '\*\*', '.*'), '\*', '[^/]*'), '|')
+                    FROM jsonb_array_elements_text(repository_patterns) pattern) AS names
+            FROM branch_rule_details
+          OFFSET 0) r
+      ON r.names IS NULL OR p.name ~ ('^(?:' || r.names || ')$')
+   WHERE p.removed_at IS NULL
+     AND (SELECT count(*) FROM jsonb_each_text(r.labels) needed
+           WHERE NOT EXISTS (SELECT 1 FROM repository_labels l
+                              WHERE l.repository_id = p.id AND l.key = needed.key
+                                AND l.value = needed.value)) = 0;
+
+-- From migrations/0340_facts/sqlite.sql.
+-- A star of GLOB also matches slashes, so GLOB alone decides only if no star took one, or if all
+-- stars are double. Otherwise the pattern and the name are consumed character by character.
+CREATE VIEW protected_repositories AS
+  WITH r AS MATERIALIZED (SELECT rule, repository_patterns, labels FROM branch_rule_details)
+  SELECT p.id AS repository_id, p.name AS repository, p.owner, r.rule
+    FROM repositories p, r
+   WHERE p.removed_at IS NULL
+     AND (r.repository_patterns = '[]' OR EXISTS (
+           SELECT 1
+             FROM json_each(r.repository_patterns) g
+            WHERE CASE
+                  WHEN p.name NOT GLOB replace(replace(g.value, '[', '[[]'), '?', '[?]') THEN FALSE
+                  WHEN instr(replace(g.value, '**', ''), '*') = 0 THEN TRUE
+                  WHEN length(p.name) - length(replace(p.name, '/', ''))
+                       = length(g.value) - length(replace(g.value, '/', '')) THEN TRUE
+                  ELSE EXISTS (
+                    WITH RECURSIVE rest (pattern, name) AS (
+                      SELECT g.value, p.name
+                       UNION
+                      SELECT substr(pattern, CASE WHEN pattern LIKE '**%' THEN 3 ELSE 2 END), name
+                        FROM rest
+                       WHERE pattern LIKE '*%'
+                       UNION
+                      SELECT substr(pattern, CASE WHEN pattern LIKE '*%' THEN 1 ELSE 2 END),
+                             substr(name, 2)
+                        FROM rest
+                       WHERE name <> ''
+                         AND CASE WHEN pattern LIKE '*%'
+                                  THEN pattern LIKE '**%' OR name NOT LIKE '/%'
+                                  ELSE substr(pattern, 1, 1) = substr(name, 1, 1) END)
+                    SELECT 1 FROM rest WHERE pattern = '' AND name = '')
+                  END))
+     AND (SELECT count(*) FROM json_each(r.labels) needed
+           WHERE NOT EXISTS (SELECT 1 FROM repository_labels l
+                              WHERE l.repository_id = p.id AND l.key = needed.key
+                                AND l.value = needed.value)) = 0;
+
 -- From migrations/0305_purges.sql.
 CREATE VIEW purged_backups AS
   SELECT q.repository_id, c.id AS chain_id, c.superseded_at
@@ -626,6 +717,30 @@ CREATE VIEW purged_backups AS
      AND EXISTS (SELECT 1 FROM backup_chains n
                   WHERE n.repository_id = q.repository_id AND n.id > c.id
                     AND n.base_changes >= q.delete_backups_below AND n.verified_at + 0 > 0);
+
+-- From migrations/0340_facts/postgres.sql.
+-- The pushes since the last count are added here, so that no push pays for counting.
+CREATE VIEW ref_counts AS
+  SELECT p.id AS repository_id, p.name AS repository, p.owner,
+         p.counted_refs
+         + (SELECT count(c.value ->> 'new') - count(c.value ->> 'old')
+              FROM pushes u, jsonb_array_elements(u.commands) c
+             WHERE u.repository_id = p.id AND u.state = 'committed'
+               AND u.base_version >= p.counted_version) AS refs
+    FROM repositories p
+   WHERE p.removed_at IS NULL;
+
+-- From migrations/0340_facts/sqlite.sql.
+-- The pushes since the last count are added here, so that no push pays for counting.
+CREATE VIEW ref_counts AS
+  SELECT p.id AS repository_id, p.name AS repository, p.owner,
+         p.counted_refs
+         + (SELECT count(c.value ->> 'new') - count(c.value ->> 'old')
+              FROM pushes u, json_each(u.commands) c
+             WHERE u.repository_id = p.id AND u.state = 'committed'
+               AND u.base_version >= p.counted_version) AS refs
+    FROM repositories p
+   WHERE p.removed_at IS NULL;
 
 -- From migrations/0100_baseline/views.sql.
 CREATE VIEW repair_backlog AS

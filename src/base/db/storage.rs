@@ -16,6 +16,7 @@ pub mod prunes;
 pub mod purges;
 pub mod quarantine;
 pub mod records;
+pub mod ref_counts;
 pub mod removals;
 pub mod removed_replicas;
 pub mod replicas;

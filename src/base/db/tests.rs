@@ -34,6 +34,7 @@ mod description;
 mod drains;
 mod events;
 mod expiry;
+mod facts;
 mod findings;
 mod floods;
 mod forking;

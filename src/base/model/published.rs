@@ -36,6 +36,7 @@ const fn internal(name: &'static str, columns: Columns, description: &'static st
 pub const PUBLISHED: &[Relation] = &[
     stable("backlog_history", NONE, "The backlog and the impaired repositories, per minute"),
     stable("backup_details", REPOSITORY, "Backup chains with their last point and trial restore"),
+    stable("branch_rule_details", NONE, "Branch rules with their patterns"),
     stable(
         "candidate_redundancy",
         NAMED_REPOSITORY,
@@ -43,6 +44,7 @@ pub const PUBLISHED: &[Relation] = &[
     ),
     stable("closed_findings", NAMED_REPLICA, "Findings that have closed"),
     stable("countable_replicas", REPLICA, "Replicas that count towards the factor"),
+    stable("disk_growth", FILESERVER, "How fast each disk fills"),
     stable("due_backups", REPOSITORY, "Repositories whose backup is out of date"),
     stable("evaluations", NONE, "Past evaluations of goals"),
     stable("events", NONE, "Outages, changes of health, repairs and operators' actions"),
@@ -70,7 +72,9 @@ pub const PUBLISHED: &[Relation] = &[
     stable("open_findings", NAMED_REPLICA, "Open findings of all goals"),
     stable("owner_usage", &["owner"], "Storage used by each owner"),
     stable("placements", NAMED_REPLICA, "Where each replica is, for placement rules"),
+    stable("protected_repositories", NAMED_REPOSITORY, "The repositories of each branch rule"),
     stable("purged_backups", REPOSITORY, "Backup chains that a purge deletes"),
+    stable("ref_counts", NAMED_REPOSITORY, "The number of refs of each repository"),
     stable("repair_backlog", NAMED_REPLICA, "Open findings that have a repair"),
     stable("repair_history", NAMED_REPOSITORY, "Finished repair attempts"),
     stable("replica_details", NAMED_REPLICA, "Replicas with their state, size and maintenance"),
@@ -87,12 +91,14 @@ pub const PUBLISHED: &[Relation] = &[
     ),
     stable("spread_options", REPOSITORY, "Zones that would improve a repository's spread"),
     stable("surplus_replicas", REPLICA, "Replicas that their repository does not need"),
+    stable("token_details", NONE, "The names and dates of tokens"),
     stable("traffic", REPLICA, "Git requests per minute and fileserver"),
     internal("adoptions", REPLICA, "Requests to make a replica authoritative"),
     internal("attempt_history", REPOSITORY, "The table behind repair_history"),
     internal("attempts", REPOSITORY, "Queued and running repair attempts"),
     internal("audit_log", NONE, "Changes with their actor and reason"),
     internal("backup_chains", REPOSITORY, "The table behind backup_details"),
+    internal("branch_rules", NONE, "The table behind branch_rule_details"),
     internal("candidates", REPOSITORY, "live_candidates plus what the background scan found"),
     internal("circuit_breakers", NONE, "Tripped or approved circuit breakers"),
     internal("clock", NONE, "The database's current time"),
@@ -105,6 +111,7 @@ pub const PUBLISHED: &[Relation] = &[
     internal("failing_goals", NONE, "Goals whose evaluations keep failing"),
     internal("fileserver_bases", FILESERVER, "The bases that forks link on each fileserver"),
     internal("fileserver_flows", FILESERVER, "Bytes in transit for each fileserver"),
+    internal("fileserver_minutes", FILESERVER, "Disk use and load of fileservers, per minute"),
     internal("fileservers", NONE, "The table behind fileserver_status"),
     internal("finding_history", REPLICA, "The table behind closed_findings"),
     internal("findings", REPLICA, "The table behind open_findings"),
@@ -146,14 +153,12 @@ pub const PUBLISHED: &[Relation] = &[
 ];
 
 /// Tables that only trued reads, such as keys, passwords and migration metadata.
-pub const PRIVATE: [&str; 28] = [
+pub const PRIVATE: [&str; 26] = [
     "_sqlx_migrations",
     "bases",
-    "branch_rules",
     "components",
     "definition_texts",
     "due_records",
-    "fileserver_minutes",
     "fleet",
     "former_names",
     "goals_role",

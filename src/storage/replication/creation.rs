@@ -33,6 +33,7 @@ use trued_db::Database;
 use trued_db::policy::restrictions;
 use trued_db::reconcile::leases;
 use trued_db::storage::records::outbox;
+use trued_db::storage::ref_counts;
 use trued_db::storage::repositories::{Import, unfinished};
 use trued_model::finding::Deferral;
 use trued_model::fleet::{Fileserver, quorum};
@@ -296,5 +297,13 @@ impl<'a> Creation<'a> {
         if let Err(error) = restrictions::record(db, &results, &fileservers).await {
             tracing::warn!(error = with_causes(&error), repository.id = %id, "cannot record a repository's restriction");
         }
+    }
+}
+
+/// The repository exists by now, so a failure only leaves the count to its next verification.
+async fn record_ref_count(db: &Database, created: &trued_model::fleet::Repository, refs: usize) {
+    let refs = i64::try_from(refs).unwrap_or(i64::MAX);
+    if let Err(error) = ref_counts::record(db, created.id, created.version, refs).await {
+        tracing::debug!(error = with_causes(&error), "cannot record the number of refs");
     }
 }

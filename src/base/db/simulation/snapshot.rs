@@ -101,6 +101,13 @@ impl Table {
             format!("id > (SELECT max(id) FROM {name}) - {HISTORY_ROWS}")
         } else if name == "backlog_history" {
             format!("minute > (SELECT max(minute) FROM {name}) - {HISTORY_ROWS} * 60000")
+        } else if name == "fileserver_minutes" {
+            // `disk_growth` reads only the first sample of each fileserver.
+            format!(
+                r"(fileserver_id, minute) IN (
+                    SELECT f.id, (SELECT min(m.minute) FROM {name} m WHERE m.fileserver_id = f.id)
+                      FROM fileservers f)"
+            )
         } else {
             "TRUE".to_owned()
         };

@@ -48,6 +48,11 @@ const UNCORRECTED: &[&str] = &[
     "prune_requests.requested_at",
     // With the name, it identifies a token or an SSH key, whose `created_at` must stay equal.
     "revocations.created_at",
+    // Copies, which follow `tokens`.
+    "token_details.created_at",
+    "token_details.expires_at",
+    "token_details.revoked_at",
+    "token_details.used_at",
     // The start of a day, which only labels a figure.
     "owners.grown_since",
 ];

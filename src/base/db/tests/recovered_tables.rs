@@ -18,7 +18,7 @@ const DERIVED: &str = "
     findings goal_states goals_role inventory_drift leases observations owners pending_prunes
     quarantine replicas replicas_ahead restriction_verdicts restrictions route_leases steps
     object_expiries overruled_replicas pending_worker_prunes revocation_cursors scanned_fileservers
-    lfs_missing_copies usage_changes webhook_subscriptions";
+    lfs_missing_copies token_details usage_changes webhook_subscriptions";
 
 #[tokio::test]
 async fn every_table_is_recovered_derived_or_listed_as_lost() {

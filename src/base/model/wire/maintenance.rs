@@ -57,6 +57,9 @@ pub struct VerifyResponse {
     /// fix.
     #[serde(default)]
     pub deep: bool,
+    /// The number of refs that `checksum` covers.
+    #[serde(default)]
+    pub refs: Option<i64>,
 }
 
 /// A replica's storage statistics after a repack.

@@ -5,8 +5,8 @@ use super::{ReplicaContext, StepContext, StepResult, is_corrupt_or_missing, lfs_
 use crate::outcome::{StepOutcome, require_written};
 use crate::snapshot::RepositorySnapshot;
 use trued_db::storage::guards::WriteOutcome;
-use trued_db::storage::maintenance;
 use trued_db::storage::replicas::{PackStats, ReplicaMeasurement, record};
+use trued_db::storage::{maintenance, ref_counts};
 use trued_model::ByteSize;
 use trued_model::id::FileserverId;
 use trued_model::wire::{ChecksumRequest, VerifyResponse, calls};
@@ -51,6 +51,11 @@ pub(super) async fn record_verification(
             };
         match recorded {
             WriteOutcome::Written => {
+                if let Some(refs) = response.refs
+                    && response.checksum == snapshot.repository.checksum
+                {
+                    ref_counts::record(&ctx.worker.database, ctx.repository, version, refs).await?;
+                }
                 update_identity(ctx, &snapshot).await;
                 return Ok(verdict(&snapshot, &response));
             }
@@ -131,6 +136,7 @@ fn unreadable_response(problem: String) -> VerifyResponse {
         // The replica stays out of sync until it is rebuilt, so clear all inventory flags.
         generation: i64::MAX,
         deep: false,
+        refs: None,
     }
 }
 

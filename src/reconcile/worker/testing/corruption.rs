@@ -74,6 +74,7 @@ pub(super) fn verify_response(
         disks.corrupt_objects.contains(&replica_key.0).then(|| "missing blob 12ab".to_owned());
     VerifyResponse {
         checksum,
+        refs: checksum.map(|_| 7),
         deep: every_object || corruption.is_some(),
         problem: corruption.or_else(|| checksum.is_none().then(|| "a pack is cut off".to_owned())),
         journal_version: 1,

@@ -34,6 +34,7 @@ pub async fn verify(
         pack_stats: PackStats::default(),
         generation,
         deep: false,
+        refs: None,
     };
     match inspect(store, id, work, &mut response).await {
         Ok(checksum) => response.checksum = Some(checksum),
@@ -113,5 +114,6 @@ async fn inspect(
         let message = format!("refs point to missing objects: {first} and {} more", rest.len());
         return Err(RpcError::new(RpcErrorCode::Corrupt, message));
     }
+    response.refs = Some(refs.count());
     Ok(refs.checksum(&store.key, format))
 }

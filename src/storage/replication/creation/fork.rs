@@ -367,6 +367,7 @@ impl PendingFork<'_> {
         match forking::finish(&db.with_audit(&event), &written).await? {
             ForkOutcome::Created(created) => {
                 copied.record_missed(db, self.id).await;
+                super::record_ref_count(db, &created, self.refs.refs.len()).await;
                 Ok(*created)
             }
             ForkOutcome::NameTaken => Err(ForkError::Exists),

@@ -142,6 +142,7 @@ impl RepositoryCreator {
         failpoint("import.planned");
 
         let is_empty = upload.is_empty();
+        let refs = upload.count_refs();
         let mut writer = UploadWriter::new(&self.agents, creation.identity(id), upload);
         let mut replicas = creation.write_replicas(db, id, chosen, &mut writer).await?;
         failpoint("import.written");
@@ -168,6 +169,8 @@ impl RepositoryCreator {
             }
             None => repositories::finish_import(&audited, id, &checksum, &sizes).await?,
         };
+
+        super::record_ref_count(db, &created, refs).await;
 
         // The rules may have changed during an upload. They then move the replicas that they
         // forbid. Without a restriction, strict rules allow no copy until they can be evaluated.

@@ -108,6 +108,17 @@ const MIGRATIONS: &[MigrationSource] = &[
             "../../../../../migrations/0334_audit_by_subject.sql"
         ))],
     },
+    MigrationSource {
+        version: 340,
+        description: "facts",
+        files: &[
+            SqlFile::Shared(include_str!("../../../../../migrations/0340_facts/tables.sql")),
+            SqlFile::PerEngine {
+                postgres: include_str!("../../../../../migrations/0340_facts/postgres.sql"),
+                sqlite: include_str!("../../../../../migrations/0340_facts/sqlite.sql"),
+            },
+        ],
+    },
 ];
 
 /// Text in shared files, and its replacement on SQLite. Like the files, these rules determine the

@@ -45,9 +45,14 @@ impl Upload {
         }
     }
 
+    /// Counts the lines after that of HEAD.
+    pub(super) fn count_refs(&self) -> usize {
+        self.listing.trim_ascii_end().split(|byte| *byte == b'\n').skip(1).count()
+    }
+
     /// Whether it has nothing but HEAD.
     pub(super) fn is_empty(&self) -> bool {
-        self.pack.is_none() && !self.listing.trim_ascii_end().contains(&b'\n')
+        self.pack.is_none() && self.count_refs() == 0
     }
 }
 
