@@ -59,7 +59,15 @@ impl TrustLists {
 
     fn add_revocation(&mut self, line: &str) -> anyhow::Result<()> {
         if let Some(id) = line.strip_prefix("id:") {
-            self.revoked_ids.insert(id.trim().to_owned());
+            // An ID may contain ` #` and quotes, so each way to read the line is revoked.
+            let comments = id.match_indices('#').map(|(at, _)| &id[..at]);
+            let readings = comments.filter(|id| id.ends_with(char::is_whitespace)).chain([id]);
+            for id in readings.map(str::trim).filter(|id| !id.is_empty()) {
+                self.revoked_ids.extend([id, id.trim_matches(['"', '\''])].map(str::to_owned));
+            }
+            ensure!(!id.trim().is_empty(), "expected a key ID after `id:`");
+            let is_decoded = !id.contains(char::REPLACEMENT_CHARACTER);
+            ensure!(is_decoded, "the key ID is not valid UTF-8; save the file as UTF-8");
             return Ok(());
         }
         let revoked = parse_fingerprint(line).context(
@@ -188,7 +196,8 @@ fn read_file(path: &Path) -> anyhow::Result<String> {
     file.read_to_end(&mut bytes)?;
     ensure!(file.limit() > 0, "the file is larger than {MAX_FILE_SIZE} bytes");
     ensure!(!bytes.starts_with(b"SSHKRL"), "binary KRLs are not supported; list one key per line");
-    Ok(String::from_utf8_lossy(&bytes).into_owned())
+    let (text, ..) = encoding_rs::UTF_8.decode(&bytes);
+    Ok(text.replace("\r\n", "\n").replace('\r', "\n"))
 }
 
 struct ParsedFiles {
@@ -234,4 +243,23 @@ fn parse_lines(
         }
     }
     errors
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn key_id_is_revoked_however_its_line_is_typed() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        for text in ["id: ann  # lost", "\u{feff}id:ann\r\n", "# lost\rid: \"ann\"\r", "id: ann\t#"]
+        {
+            std::fs::write(&file, text).unwrap();
+            let trust = SshTrust::load(None, Some(file.path())).unwrap();
+            assert!(trust.current().await.revoked_ids.contains("ann"), "{text:?}");
+        }
+        std::fs::write(&file, "id: laptop #2\n").unwrap();
+        let trust = SshTrust::load(None, Some(file.path())).unwrap();
+        assert!(trust.current().await.revoked_ids.contains("laptop #2"));
+    }
 }
