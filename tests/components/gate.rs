@@ -1,9 +1,11 @@
 //! Applies changes as `trued apply --yes` does for an operator, with the real review and simulator.
 
+mod data;
 #[allow(dead_code, reason = "only the storage is a stand-in here")]
 #[path = "../../src/operate/api/tests/doubles.rs"]
 mod doubles;
 mod harmless;
+mod labels;
 mod mutations;
 mod recipes;
 
@@ -188,4 +190,67 @@ async fn only_an_admin_adds_or_changes_a_storage_limit() {
     let error = fleet.try_apply(observe).await.unwrap_err();
     assert!(error.message.contains("admin"), "{error:?}");
     fleet.try_apply(edit("owners-fit", "An owner", "A tenant")).await.unwrap();
+}
+
+#[tokio::test]
+async fn plan_shows_times_and_refuses_much_longer_ones() {
+    let fleet = Fleet::populated(100).await;
+    for (key, value, expected) in [
+        ("goals.replicas-scrubbed.param.age", "3000d", "scrub everything: 30d00h -> 3000d00h"),
+        ("goals.pushes-finish.param.after", "5h", "finish an interrupted push: 5s -> 5h00m"),
+        ("goals.backups-current.param.delay", "5h", "back up a change: 5m00s -> 5h00m"),
+        ("limits.re-replicate.starts_per_minute", "6", "heal a lost fileserver: 30m"),
+    ] {
+        let source = ChangeSource::Set([(key.into(), Some(value.into()))].into());
+        let message = fleet.try_apply_as(OperatorRole::Admin, source).await.unwrap_err().message;
+        assert!(message.contains("--accept slower") && message.contains(expected), "{message}");
+    }
+}
+
+#[tokio::test]
+async fn reworded_goal_stays_shipped_unless_its_wording_selects_rows() {
+    let fleet = Fleet::new(100).await;
+    for (goal, from, to) in [
+        ("quarantine-purged", "'quarantined: ' || reason", "'set aside (' || reason || ')'"),
+        ("fileservers-evacuate", "'unfinished removal'", "'removal was interrupted'"),
+    ] {
+        let review = fleet.try_apply(edit(goal, from, to)).await.unwrap().plan.review;
+        assert!(review.goals.is_empty() && review.requirements().is_empty(), "{review:?}");
+    }
+    let error =
+        fleet.try_apply(edit("quarantine-purged", "= 'quarantined'", "= 'untracked'")).await;
+    assert!(error.unwrap_err().message.contains("an admin and --confirm 0"));
+
+    let selecting = |message: &str| {
+        let sql = format!("SELECT id AS repository_id, '{message}' AS reason FROM repositories");
+        let text = format!("-- repair: remove-repository\n{sql} WHERE reason = 'old';");
+        [(path_of("mine"), text)].into()
+    };
+    trued_revisions::testing::install(&fleet.admin.db, selecting("new")).await;
+    let error = fleet.try_apply(ChangeSource::Edit(selecting("old"))).await;
+    assert!(error.unwrap_err().message.contains("an admin and --confirm 0"));
+}
+
+#[tokio::test]
+async fn repair_that_would_find_nothing_to_do_is_refused() {
+    let fleet = Fleet::new(100).await;
+    for (repair, columns, record) in [
+        ("purge-unreachable", "repository_id, fileserver_id", "pending_prunes"),
+        ("back-up", "DISTINCT repository_id", "due_backups"),
+    ] {
+        let text =
+            format!("-- repair: {repair}\nSELECT {columns} FROM placements WHERE bytes > 0;");
+        let error = fleet.try_apply(ChangeSource::Edit([(path_of("mine"), text)].into())).await;
+        assert!(error.unwrap_err().message.contains(&format!("select from {record}")));
+    }
+}
+
+#[tokio::test]
+async fn goal_with_millions_of_rows_is_refused() {
+    let fleet = Fleet::new(100).await;
+    let text = "WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 40000000)
+                SELECT CAST(i AS TEXT) AS key, '' AS reason FROM n;";
+    let text = format!("-- timeout: 5m\n{text}");
+    let error = fleet.try_apply(ChangeSource::Edit([(path_of("mine"), text)].into())).await;
+    assert!(error.unwrap_err().message.contains("returns more than 500000 rows"));
 }

@@ -9,7 +9,7 @@ use trued_goals::session::GoalEvaluator;
 use trued_goals::{Goal, SqlEngine, library};
 use trued_model::goal::{GoalEvent, Severity, SubjectKind};
 use trued_testkit::markdown;
-use trued_testkit::recipes::{Recipe, recipe, recipes};
+use trued_testkit::recipes::{Recipe, data_files, recipe, recipes};
 
 const PAGE: &str = include_str!("../../docs/how-to/write-a-goal.md");
 const FIRST_EXAMPLE: &str = "repositories-are-small";
@@ -23,8 +23,10 @@ fn recipes_in(page: &str) -> Vec<Recipe> {
 }
 
 fn goal(recipe: &Recipe, engine: SqlEngine) -> Goal {
-    Goal::parse(Path::new(&recipe.path()), &recipe.text, engine)
-        .unwrap_or_else(|error| panic!("{error}"))
+    let mut goal = Goal::parse(Path::new(&recipe.path()), &recipe.text, engine)
+        .unwrap_or_else(|error| panic!("{error}"));
+    goal.use_data(&trued_revisions::data_tables(&data_files()).0, engine);
+    goal
 }
 
 fn cases(text: &str) -> Vec<FixtureCase> {
@@ -319,6 +321,61 @@ repositories = [
   { name = "orphan", on = ["b", "c"], columns = { parent_id = 2 } },
 ]
 expect = ["fork@c"]
+
+[[case]]
+name = "replicas-follow-plan"
+repositories = [
+  { name = "acme/few" },
+  { name = "acme/right", replication_factor = 4 },
+  { name = "team/many", replication_factor = 4 },
+  { name = "team/right" },
+  { name = "unlisted/p", replication_factor = 5 },
+]
+expect = ["acme/few", "team/many"]
+
+[[case]]
+name = "power-work-is-safe"
+fileservers = [
+  { name = "a", rack = "rack-1" },
+  { name = "b", rack = "rack-2" },
+  { name = "c", rack = "rack-3" },
+  { name = "d", rack = "rack-3" },
+]
+repositories = [{ name = "exposed", on = ["a", "b", "c"] }, { name = "later", on = ["a", "c", "d"] }]
+expect = ["exposed@a", "exposed@b"]
+
+[[case]]
+name = "prod-protected"
+repositories = [{ name = "prod/api" }, { name = "prod/web" }, { name = "team/web" }]
+branch_rules = [{ rules = '[{"name":"main","repositories":["prod/a*"],"labels":{}}]' }]
+expect = ["prod/web"]
+
+[[case]]
+name = "tokens-are-young"
+token_details = [
+  { kind = "git", name = "old", created_at = "91d ago" },
+  { kind = "git", name = "young", created_at = "89d ago" },
+  { kind = "git", name = "revoked", created_at = "91d ago", revoked_at = "1d ago" },
+  { kind = "api", name = "expired", created_at = "91d ago", expires_at = "1d ago" },
+]
+expect = ["git old"]
+
+[[case]]
+name = "disks-last"
+fileservers = [
+  { name = "fast", used = 2000, free = 13000, columns = { seen_at = "now" } },
+  { name = "slow", used = 2000, free = 15000, columns = { seen_at = "now" } },
+  { name = "shrinks", used = 500, free = 10, columns = { seen_at = "now" } },
+  { name = "new", used = 2000, free = 10, columns = { seen_at = "now" } },
+]
+fileserver_minutes = [
+  { fileserver = "fast", minute = "1d ago", disk_used = 1000 },
+  { fileserver = "fast", minute = "2h ago", disk_used = 2000 },
+  { fileserver = "slow", minute = "1d ago", disk_used = 1000 },
+  { fileserver = "shrinks", minute = "1d ago", disk_used = 1000 },
+  { fileserver = "new", minute = "5m ago", disk_used = 1000 },
+]
+expect = ["fast"]
 "#;
 
 #[tokio::test]
@@ -331,6 +388,29 @@ async fn policies_return_exactly_their_violations() {
             let goal = goal(&recipe(&case.name), source.engine());
             let diff = fixture::run(&mut scratch, &source, &goal, &case).await.unwrap();
             assert_eq!(diff, None, "{} on {:?}", case.name, source.engine());
+        }
+        drop(scratch);
+        tables.close().await;
+    }
+}
+
+#[tokio::test]
+async fn case_replaces_the_rows_of_a_data_file() {
+    let fleet = "name = 'c'\nfileservers = [{ name = 'a', rack = 'rack-1' }, { name = 'b', rack = \
+                 'rack-2' }, { name = 'c', rack = 'x' }]\nrepositories = [{ name = 'p', on = ['a', \
+                 'b', 'c'] }]";
+    let text = format!(
+        "[[case]]\n{fleet}\ndata_power_work = []\nexpect = []\n[[case]]\n{}\ndata_power_work = \
+         [{{ rack = 'x', date = 'in 2d' }}, {{ Rack = 'rack-1', date = 2026-03-03T12:00:00Z }}]\n\
+         expect = ['p@a', 'p@c']",
+        fleet.replacen("'c'", "'other'", 1)
+    );
+    for tables in scratch_databases().await {
+        let source = GoalEvaluator::new(tables.url()).unwrap();
+        let mut scratch = FixtureDatabase::connect(tables.url()).await.unwrap();
+        let goal = goal(&recipe("power-work-is-safe"), source.engine());
+        for case in cases(&text) {
+            assert_eq!(fixture::run(&mut scratch, &source, &goal, &case).await.unwrap(), None);
         }
         drop(scratch);
         tables.close().await;

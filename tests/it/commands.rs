@@ -139,6 +139,7 @@ const COMMANDS: &[(&str, &str, i32)] = &[
     ("apply", "--builtin", 2),
     ("policy rollback", "1 --dry-run", 0),
     ("goal undo", "always --dry-run", 0),
+    ("goal edit", "goals/spare.sql", 2),
     ("goal remove", "spare --yes", 0),
     ("goal show --explain", "always", 0),
     ("goal evaluate", "always", 3),

@@ -216,3 +216,46 @@ fn edited_repair_is_in_force_after_a_restart() {
     let shown = fleet.run_ok(&["policy", "repairs", "trim"]);
     assert!(shown.contains("trim.in_flight = 7 ("), "{shown}");
 }
+
+#[test]
+fn data_files_edits_and_pointers_work_from_the_command_line() {
+    let up = trued_testkit::up::LocalFleet::quiet(&["--fileservers", "3"]);
+    let directory = tempfile::tempdir().unwrap();
+    let save = |name: &str, bytes: &[u8]| {
+        let path = directory.path().join(name);
+        std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+        std::fs::write(&path, bytes).unwrap();
+        path.to_str().unwrap().to_owned()
+    };
+    let rows = "other;1\r\n".repeat(100_000) + &format!("{};2\r\n", "x".repeat(9_000)).repeat(50);
+    let data =
+        save("data/seats.csv", format!("\u{feff}Owner;Seats\r\nacme;0\r\n{rows}").as_bytes());
+    let goal = save(
+        "has_seats.sql",
+        b"-- Ours\n\n-- summary: Paid.\nSELECT owner FROM data_seats WHERE seats < 1;\n",
+    );
+    up.run_ok(&["goal", "check", &goal]);
+    let plan = up.run_ok(&["apply", &goal, &data, "--yes"]);
+    assert!(plan.contains("has_seats: 1 row now") && plan.lines().count() < 300, "{plan}");
+    assert_eq!(up.json(&["sql", "SELECT count(*) FROM data_seats"])["rows"][0][0], 100_051);
+
+    let mut edit = trued();
+    edit.env("VISUAL", "sed -i s/Paid/Settled/").arg("--data").arg(up.data());
+    let output = edit.args(["goal", "edit", "has_seats", "--yes"]).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    assert_eq!(up.json(&["goal", "show", "has_seats"])["summary"], "Settled.");
+
+    up.run_ok(&["repo", "create", "acme/app"]);
+    assert_eq!(up.json(&["sql", "SELECT refs FROM ref_counts"])["rows"][0][0], 0);
+    for (command, expected) in [
+        ("why LAST_REPLICA", "docs/runbook/LAST_REPLICA.md"),
+        ("why rack-1", "`trued why fs-1`"),
+        ("fileserver drain --help", "fileserver evacuate"),
+        ("goal --help", "`-- mode: observe`"),
+        ("status --help", "Open findings alone give 0"),
+    ] {
+        let output = up.run(&command.split(' ').collect::<Vec<_>>());
+        let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+        assert!(text.split_whitespace().collect::<Vec<_>>().join(" ").contains(expected), "{text}");
+    }
+}

@@ -1,6 +1,7 @@
 //! Finds the goals that the documentation tells its readers to copy.
 
 use crate::markdown::{self, Block};
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 /// A `sql` block that starts with a summary.
@@ -48,6 +49,16 @@ pub fn recipes() -> Vec<Recipe> {
 pub fn recipe(name: &str) -> Recipe {
     let found = recipes().into_iter().find(|recipe| recipe.name == name);
     found.unwrap_or_else(|| panic!("no page has a recipe {name}.sql"))
+}
+
+/// Returns the data files that the recipes read, by their paths in a revision.
+pub fn data_files() -> BTreeMap<String, String> {
+    let blocks = markdown::blocks(include_str!("../../docs/how-to/set-a-policy.md"));
+    let file = |block: Block<'_>| {
+        let (before, _) = block.prose.rsplit_once(".csv`:").filter(|_| block.language == "text")?;
+        Some((format!("{}.csv", before.rsplit('`').next()?), block.code.to_owned()))
+    };
+    blocks.into_iter().filter_map(file).collect()
 }
 
 fn recipes_of(page: &Path) -> Vec<Recipe> {

@@ -8,13 +8,17 @@ use sqlx_macros::FromRow;
 use utoipa::ToSchema;
 
 use crate::finding::Violation;
+use crate::humanize::format_count;
 use crate::{Timestamp, keyword_enum};
 
 /// After this time, a diff is still correct but may not be minimal.
 const DIFF_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// File contents by path: `goals/NAME.sql`, `goals/NAME.ENGINE.sql`, `repairs/NAME.toml` or
-/// [`POLICY_FILE`].
+/// A data file can have 100,000 lines, which would bury the rest of a plan.
+const MAX_DATA_DIFF_LINES: usize = 200;
+
+/// File contents by path: `goals/NAME.sql`, `goals/NAME.ENGINE.sql`, `repairs/NAME.toml`,
+/// `data/NAME.csv` or [`POLICY_FILE`].
 pub type DefinitionFiles = BTreeMap<String, String>;
 
 /// The operator's file with the values of built-in goals and repairs, and those of the fleet.
@@ -108,7 +112,13 @@ impl FileChange {
         let diff = similar::TextDiff::configure()
             .timeout(DIFF_TIMEOUT)
             .diff_lines(before.unwrap_or_default(), after.unwrap_or_default());
-        diff.unified_diff().header(&label("a", before), &label("b", after)).to_string()
+        let text = diff.unified_diff().header(&label("a", before), &label("b", after)).to_string();
+        let omitted = text.lines().count().saturating_sub(MAX_DATA_DIFF_LINES);
+        if omitted == 0 || !self.path.starts_with("data/") {
+            return text;
+        }
+        let shown: String = text.split_inclusive('\n').take(MAX_DATA_DIFF_LINES).collect();
+        format!("{shown}and {}\n", format_count(omitted, "other line"))
     }
 }
 
@@ -148,6 +158,8 @@ keyword_enum!(
         StopsHealing = "stops-healing",
         /// Backups may no longer be made or verified.
         StopsBackups = "stops-backups",
+        /// Healing, a backup or a scrub of everything takes much longer.
+        Slower = "slower",
         /// The change adds findings that cannot be repaired.
         Blocked = "blocked",
         /// The change makes two goals undo or exclude each other.

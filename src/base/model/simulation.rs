@@ -12,6 +12,10 @@ use crate::id::FileserverId;
 use crate::labels::Labels;
 use crate::{ByteSize, Millis, keyword_enum};
 
+pub use timing::{Task, Timing};
+
+mod timing;
+
 /// Most subjects that a group lists by name.
 pub const MAX_LISTED_SUBJECTS: usize = 1_000;
 /// Subjects and disks that a line of the report names.
@@ -99,6 +103,9 @@ impl FromStr for NewFileserver {
 pub struct SimulationReport {
     /// Standard faults that heal before the change, and not after it.
     pub regressions: Vec<Regression>,
+    /// How long standard tasks take. Empty if the change cannot affect any of them.
+    #[serde(default)]
+    pub timings: Vec<Timing>,
     /// Repositories whose last current copies are on the lost fileservers.
     pub lost: AffectedRepositories,
     /// Repositories that keep a current copy after the loss, but no write quorum until repaired.
@@ -352,6 +359,9 @@ impl SimulationReport {
         };
         for regression in &self.regressions {
             add("unhealed", regression.message.clone());
+        }
+        for timing in &self.timings {
+            add("time", timing.to_string());
         }
         for (label, group, effect) in [
             ("lost", &self.lost, "every current copy"),

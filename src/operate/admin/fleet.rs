@@ -2,5 +2,6 @@
 
 pub mod drains;
 pub mod fileservers;
+mod label_effects;
 pub mod labels;
 pub mod maintenance_leases;

@@ -211,6 +211,9 @@ pub struct CheckGoalRequest {
     pub path: String,
     /// File contents.
     pub text: String,
+    /// Data files by path, such as `data/NAME.csv`. They replace those in force for this check.
+    #[serde(default, skip_serializing_if = "std::collections::BTreeMap::is_empty")]
+    pub data: std::collections::BTreeMap<String, String>,
 }
 
 /// Result of checking a goal file.

@@ -40,5 +40,8 @@ mutation! {
         /// Keys to remove, if present.
         #[serde(default)]
         pub remove: BTreeSet<String>,
+        /// The number of subjects, if the change makes a goal delete data or lose redundancy.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub confirm: Option<u64>,
     }
 }

@@ -77,7 +77,7 @@ operations! {
 }
 
 /// Where the operator's files of a proposed revision come from. Files map a path, such as
-/// `goals/NAME.sql` or `repairs/NAME.toml`, to its text.
+/// `goals/NAME.sql`, `repairs/NAME.toml` or `data/NAME.csv`, to its text.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum ChangeSource {

@@ -111,8 +111,10 @@ pub enum Command {
     Fileserver(fileserver::FileserverCommand),
     /// Write, test, inspect and undo goals.
     ///
-    /// A goal is removed by deleting its file NAME.sql and its fixture tests/NAME.toml, and
-    /// applying the directory. To disable one, run `trued policy set goals.NAME.mode=observe`.
+    /// To stop the repairs of any goal for a while, run `trued exception pause NAME --for 1h
+    /// --reason TEXT`. To stop them for good, give your own goal the line `-- mode: observe` with
+    /// `trued goal edit NAME`; for a built-in one, run `trued policy set goals.NAME.mode=observe
+    /// --reason TEXT`.
     Goal(goal::GoalCommand),
     /// Run a read-only query, or list the views and their columns.
     ///
@@ -138,7 +140,8 @@ pub enum Command {
     Why(why::WhyArgs),
     /// Show the health of the fleet.
     ///
-    /// Exit code 3: findings are open; 7: a goal is unknown.
+    /// Exit code 7: a goal is unknown or the database is down; else 3: the health is not
+    /// `HEALTH_OK`. Open findings alone give 0.
     Status(status::StatusArgs),
     /// Show the repositories, users and addresses with the most Git traffic.
     ///

@@ -176,7 +176,10 @@ mod tests {
             "{mute}"
         );
         let goal = help("trued goal --help");
-        assert!(goal.contains("removed by deleting its file NAME.sql and its fixture"), "{goal}");
+        assert!(
+            goal.contains("remove Remove one of your goals") && goal.contains("mode: observe"),
+            "{goal}"
+        );
     }
 
     #[test]

@@ -26,6 +26,7 @@ use crate::window::Window;
 pub use batch::{Batch, SortKey};
 pub use breaker::BreakerSetting;
 pub use budget::Budget;
+pub use data::GoalData;
 use header_values::HeaderValues;
 pub use rule::RuleShape;
 
@@ -33,8 +34,11 @@ mod ad_hoc;
 mod batch;
 mod breaker;
 mod budget;
+mod comparisons;
+mod data;
 mod derived;
 mod header_values;
+mod labels;
 mod rule;
 mod subject;
 mod triggers;
@@ -111,6 +115,7 @@ pub struct Goal {
     pub params: BTreeMap<String, ParamValue>,
     /// Overridden parameter values, as written in the override.
     pub overridden_params: BTreeMap<String, String>,
+    pub data: GoalData,
     pub path: PathBuf,
     /// The query as written.
     pub sql: String,
@@ -287,9 +292,9 @@ pub fn stem(path: &Path) -> Option<(&str, Option<SqlEngine>)> {
     Some((stem, None))
 }
 
-/// Whether `name` is a valid goal name: 1 to 100 lower case letters, digits and hyphens.
+/// Whether `name` is a valid goal name: 1 to 100 lower case letters, digits, `-` and `_`.
 pub fn is_valid_name(name: &str) -> bool {
-    let is_allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
+    let is_allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || "-_".contains(c);
     (1..=MAX_NAME_LEN).contains(&name.len()) && name.chars().all(is_allowed)
 }
 
@@ -302,7 +307,7 @@ pub(super) fn too_long_error() -> Diagnostic {
 fn name_of(path: &Path) -> Result<String, Diagnostic> {
     let name = stem(path).map(|(name, _)| name).filter(|name| is_valid_name(name));
     let message =
-        "invalid goal name: call the file NAME.sql, with lower case letters, digits and -";
+        "invalid goal name: call the file NAME.sql, with lower case letters, digits, - and _";
     name.map(str::to_owned).ok_or_else(|| Diagnostic::new(0, message))
 }
 
@@ -374,11 +379,16 @@ fn parse_goal(path: &Path, text: &str, engine: SqlEngine) -> Result<Goal, Diagno
         repair,
         params,
         overridden_params: BTreeMap::new(),
+        data: GoalData::default(),
         query,
         path: path.to_owned(),
         text: Arc::from(text),
         digest: digest(text),
     };
+    // The types of a data table are known only once it is attached.
+    if !goal.query.words.iter().any(|word| word.starts_with(crate::data::TABLE_PREFIX)) {
+        comparisons::check(&goal, engine)?;
+    }
     rule::classify(&mut goal, engine)?;
     check_combinations(&goal, &keys)?;
     if keys.find("triggers").is_none() {

@@ -12,7 +12,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use serde::Deserialize;
-use tokio::sync::mpsc;
 use trued_model::Timestamp;
 use trued_model::finding::{Subject, Violation};
 use trued_model::goal::SubjectKind;
@@ -31,6 +30,7 @@ pub use shorthand::{FileserverRow, ReplicaRow, RepositoryRow};
 pub use table::{ColumnValues, TableRow};
 
 mod compare;
+mod data;
 mod names;
 mod parse;
 mod scratch;
@@ -121,9 +121,11 @@ pub async fn run(
     case: &FixtureCase,
 ) -> Result<Option<String>, FixtureError> {
     // A case tests the query, and need not configure the feature.
-    let goal = &Goal { requires: None, ..goal.clone() };
+    let mut goal = Goal { requires: None, ..goal.clone() };
+    goal.use_data(&data::tables(&goal, case)?, evaluator.engine());
+    let goal = &goal;
     let ids = scratch.write(case).await?;
-    let returned = evaluate(evaluator, goal).await?;
+    let (returned, _) = evaluator.collect_at(goal, goal.max_rows, Some(FIXTURE_TIME)).await?;
     let mut lines = compare::compare(goal.subject, case, &ids, &returned);
 
     let subjects = if goal.has_recheck() {
@@ -169,21 +171,6 @@ fn subjects_to_recheck(
         subjects.dedup();
     }
     subjects
-}
-
-async fn evaluate(evaluator: &GoalEvaluator, goal: &Goal) -> Result<Vec<Violation>, FixtureError> {
-    let (sender, mut receiver) = mpsc::channel(4);
-    let collect = async {
-        let mut all = Vec::new();
-        while let Some(mut batch) = receiver.recv().await {
-            all.append(&mut batch);
-        }
-        all
-    };
-    let (evaluated, returned) =
-        tokio::join!(evaluator.evaluate_at(goal, Some(FIXTURE_TIME), sender), collect);
-    evaluated?;
-    Ok(returned)
 }
 
 /// The IDs assigned to a case's names.

@@ -2,7 +2,7 @@
 //!
 //! The header ends at the first empty comment, empty line or non-comment line. A header line that
 //! is not `key: value` is an error, and so is a known key after the header. A typo must never
-//! silently turn a setting into a comment. A file that starts with prose or SQL has no header.
+//! silently turn a setting into a comment. A title and empty lines may precede the header.
 
 use std::ops::Range;
 
@@ -44,7 +44,7 @@ const LINT: &str = "lint";
 
 /// Error for text above the header.
 const HEADER_FIRST_HINT: &str =
-    "the file must begin with its header; put comments after it, below an empty `--` line";
+    "header lines begin with `--` in the first column, and only comments may precede them";
 
 /// One `-- key: value` line.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -71,7 +71,7 @@ pub struct Header<'a> {
 pub fn read(text: &str) -> Result<Header<'_>, Diagnostic> {
     let start = text.len() - text.trim_start_matches(BYTE_ORDER_MARK).len();
     let mut header = Header { lines: Vec::new(), end: start };
-    for range in line_ranges(text) {
+    for range in line_ranges(text).skip(count_title_lines(text)) {
         let line = &text[range.clone()];
         let Some(comment) = line.strip_prefix("--").map(str::trim) else { break };
         if comment.is_empty() || (header.lines.is_empty() && is_prose(comment)) {
@@ -93,8 +93,50 @@ pub fn read(text: &str) -> Result<Header<'_>, Diagnostic> {
         header.end = range.end;
         header.lines.push(parsed);
     }
+    reject_keys_in_block_comments(text)?;
     reject_late_keys(text, &header)?;
     Ok(header)
+}
+
+/// Returns the lines above the query, and for each whether it is part of a block comment.
+fn preamble(text: &str) -> impl Iterator<Item = (Range<usize>, bool)> + '_ {
+    let mut is_open = false;
+    line_ranges(text).map_while(move |range| {
+        let line = text[range.clone()].trim();
+        let is_block = is_open || line.starts_with("/*");
+        is_open = is_block && !line.contains("*/");
+        (is_block || line.is_empty() || line.starts_with("--")).then_some((range, is_block))
+    })
+}
+
+/// Counts the comments and empty lines above the first line that sets a key.
+fn count_title_lines(text: &str) -> usize {
+    let comments = || {
+        preamble(text).map(|(range, is_block)| {
+            text[range].strip_prefix("--").filter(|_| !is_block).map_or("", str::trim)
+        })
+    };
+    let sets_key = |comment: &str| {
+        comment.split_once([':', '=']).is_some_and(|(key, _)| is_near_key(key.trim()))
+    };
+    // A mistyped line must not pass for a part of the title.
+    let starts_header = |comment: &str| sets_key(comment) || !is_prose(comment);
+    comments().position(starts_header).filter(|_| comments().any(sets_key)).unwrap_or(0)
+}
+
+fn reject_keys_in_block_comments(text: &str) -> Result<(), Diagnostic> {
+    for (range, _) in preamble(text).filter(|(_, is_block)| *is_block) {
+        let line = &text[range.clone()];
+        let comment = line.split("*/").next().unwrap_or_default();
+        let comment = comment.trim_start_matches(['/', '*', ' ', '\t']).trim_end();
+        // A summary that is ignored changes nothing.
+        if let Some(key) = key_of(comment).filter(|key| is_known_key(key) && *key != "summary") {
+            let line = comment.trim_start_matches(['-', ' ']);
+            let message = format!("key {key} would be ignored in /* */: write `-- {line}`");
+            return Err(Diagnostic::new(range.start, message));
+        }
+    }
+    Ok(())
 }
 
 /// Whether the first comment of a file is not meant as a header line, not even a mistyped one.

@@ -7,6 +7,7 @@
 
 pub mod builtin;
 pub mod contract;
+pub mod data;
 pub mod diagnostic;
 mod embedded;
 pub mod file;

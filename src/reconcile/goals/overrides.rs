@@ -43,13 +43,15 @@ pub enum OverrideError {
 }
 
 /// Identifies the evaluated version: the file's digest, followed by `+` and a digest of the
-/// overridden parameters if there are any.
+/// overridden parameters and the data tables if there are any.
 pub fn effective_digest(goal: &Goal) -> String {
     let written = |name: &str| {
         header::param(&goal.text, name).and_then(|value| ParamValue::parse(value).ok())
     };
     let changed = goal.params.iter().filter(|(name, value)| written(name).as_ref() != Some(*value));
-    let changed: Vec<_> = changed.map(|(name, value)| format!("{name} = {value}")).collect();
+    let changed = changed.map(|(name, value)| format!("{name} = {value}"));
+    let data = goal.data.tables.iter().map(|table| table.digest.to_string());
+    let changed: Vec<_> = changed.chain(data).collect();
     if changed.is_empty() {
         return goal.digest.clone();
     }

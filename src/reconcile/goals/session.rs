@@ -236,6 +236,16 @@ impl GoalEvaluator {
         goal: &Goal,
         limit: u64,
     ) -> Result<(Vec<Violation>, EvaluationSummary), GoalError> {
+        self.collect_at(goal, limit, None).await
+    }
+
+    /// Like [`Self::collect`], with a given `:now`. `None` uses the database's clock.
+    pub async fn collect_at(
+        &self,
+        goal: &Goal,
+        limit: u64,
+        now: Option<Timestamp>,
+    ) -> Result<(Vec<Violation>, EvaluationSummary), GoalError> {
         let bounded = Goal { max_rows: goal.max_rows.min(limit), ..goal.clone() };
         let (sender, mut receiver) = mpsc::channel::<Vec<Violation>>(1);
         let keep = async {
@@ -245,7 +255,7 @@ impl GoalEvaluator {
             }
             all
         };
-        let (evaluated, rows) = tokio::join!(self.evaluate(&bounded, sender), keep);
+        let (evaluated, rows) = tokio::join!(self.evaluate_at(&bounded, now, sender), keep);
         Ok((rows, evaluated?))
     }
 

@@ -1,17 +1,20 @@
-//! Values in a goal's header: durations, sizes, percentages, integers and text.
+//! Values in a goal's header: durations, dates, sizes, percentages, integers and text.
 //!
 //! A value's type is inferred from its syntax once, when the file is parsed. Queries receive it as
 //! a bound value of that type, never by text substitution.
 
+use std::sync::Arc;
 use std::time::Duration;
+
+use chrono::{DateTime, NaiveDate, NaiveTime, Utc};
 use trued_model::humanize::format_count;
 use trued_model::units::{DURATION_UNITS, SIZE_UNITS, fraction_hint, parse_duration};
-use trued_model::{ByteSize, Millis};
+use trued_model::{ByteSize, Millis, Timestamp};
 
 /// The value bound to a query parameter.
 #[derive(Debug, Clone, PartialEq)]
 pub enum ParamValue {
-    /// A duration in milliseconds, a size in bytes, or a plain integer.
+    /// A duration or a time in milliseconds, a size in bytes, or a plain integer.
     Integer(i64),
     /// A percentage, as a fraction: `20%` is 0.2.
     Fraction(f64),
@@ -19,6 +22,8 @@ pub enum ParamValue {
     Version(i64),
     /// Any other value.
     Text(String),
+    /// A page of a data table, as JSON.
+    Rows(Arc<str>),
 }
 
 /// Formats the bound value, with text in quotes.
@@ -28,6 +33,7 @@ impl std::fmt::Display for ParamValue {
             Self::Integer(number) | Self::Version(number) => write!(f, "{number}"),
             Self::Fraction(number) => write!(f, "{number}"),
             Self::Text(text) => write!(f, "'{text}'"),
+            Self::Rows(_) => f.write_str("rows"),
         }
     }
 }
@@ -58,6 +64,7 @@ impl ParamValue {
         }
         let millis = duration(text).map(|duration| Millis::from(duration).0);
         millis
+            .or_else(|| instant(text).map(Timestamp::as_millis))
             .or_else(|| size_with_unit(text).map(ByteSize::as_i64))
             .map(Self::Integer)
             .ok_or_else(|| ValueError::Param(text.to_owned()))
@@ -69,7 +76,7 @@ impl ParamValue {
             Self::Integer(_) => "a number, a duration such as 7d or a size such as 100MiB",
             Self::Fraction(_) => "a percentage such as 20%",
             Self::Version(_) => "a version such as v2.39",
-            Self::Text(_) => "text",
+            Self::Text(_) | Self::Rows(_) => "text",
         }
     }
 }
@@ -130,6 +137,8 @@ pub enum Unit {
     Time,
     /// A size, such as `100MiB`.
     Bytes,
+    /// A date or a time, such as `2027-01-07`.
+    Date,
 }
 
 impl Unit {
@@ -137,6 +146,7 @@ impl Unit {
     pub fn of(text: &str) -> Option<Self> {
         let time = duration(text).map(|_| Self::Time);
         time.or_else(|| size_with_unit(text).map(|_| Self::Bytes))
+            .or_else(|| instant(text).map(|_| Self::Date))
     }
 
     /// Describes the dimension for error messages.
@@ -144,6 +154,7 @@ impl Unit {
         match self {
             Self::Time => "a duration",
             Self::Bytes => "a size",
+            Self::Date => "a date",
         }
     }
 }
@@ -168,11 +179,31 @@ fn humanize_amount(text: &str) -> Option<String> {
             Some(format_count(number.parse::<i64>().ok()?, word))
         }
         Unit::Bytes => Some(format!("{number} {unit}")),
+        Unit::Date => None,
     }
 }
 
 pub fn duration(text: &str) -> Option<Duration> {
     parse_duration(text).ok()
+}
+
+/// Parses an ISO date, optionally with a time. Without an offset, it is in UTC.
+pub fn instant(text: &str) -> Option<Timestamp> {
+    // Chrono would read 07-01-27 as a day of the year 7.
+    if text.find('-') != Some(4) {
+        return None;
+    }
+    let (day, rest) = NaiveDate::parse_and_remainder(text, "%Y-%m-%d").ok()?;
+    let in_utc = |time| day.and_time(time).and_utc();
+    let time = match rest.strip_prefix(['T', ' ']) {
+        None if rest.is_empty() => in_utc(NaiveTime::MIN),
+        None => return None,
+        Some(time) => match time.trim_end_matches("UTC").trim_end_matches(['Z', ' ']).parse() {
+            Ok(time) => in_utc(time),
+            Err(_) => text.parse::<DateTime<Utc>>().ok()?,
+        },
+    };
+    Some(Timestamp::from_millis(time.timestamp_millis()))
 }
 
 /// Parses a size that has a unit. The error lists the valid units.
@@ -229,7 +260,8 @@ fn invalid_value_message(text: &str) -> String {
     let units: Vec<_> = DURATION_UNITS.iter().chain(&SIZE_UNITS).copied().collect();
     format!(
         "\"{text}\" is not a valid value: write {DURATION_SYNTAX}, a size such as 100MiB or 2GB, \
-         a percentage such as 20%, an integer, or text (quoted if it begins with a digit){}",
+         a date such as 2027-01-07, a percentage such as 20%, an integer, or text (quoted if it \
+         begins with a digit){}",
         unit_hint(text, &units)
     )
 }

@@ -95,6 +95,7 @@ pub async fn apply(
     }
 
     let mut new = new_revision(db, &proposal.current, &proposal.proposed, author);
+    new.allowances.retain(|goal, _| !proposal.still_confirmed.contains(goal));
     for preview in &review.goals {
         if let Some(effect) = &preview.destructive {
             let subjects = i64::try_from(effect.subjects).unwrap_or(i64::MAX);

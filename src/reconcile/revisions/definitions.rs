@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
+use trued_goals::data::DataTables;
 use trued_goals::library::{check_repair, check_variant};
 use trued_goals::{Goal, SqlEngine, header};
 use trued_model::goal::{GoalEvent, GoalMode};
@@ -12,7 +13,7 @@ use trued_model::revision::RevisionFiles;
 use trued_model::step::Step;
 use trued_planner::{Repair, RepairSet};
 
-use crate::files::{DefinitionName, builtin_files, effective_files, goal_files};
+use crate::files::{DefinitionName, builtin_files, data_tables, effective_files, goal_files};
 use policy::Policy;
 
 pub(crate) mod policy;
@@ -28,6 +29,7 @@ pub struct Definitions {
     pub goals: BTreeMap<String, Arc<Goal>>,
     /// The repairs, with the limits of the policy.
     pub repairs: Arc<RepairSet>,
+    pub data: DataTables,
     /// Errors by path. A stored file was valid for the binary that reviewed it, but another version
     /// may reject it.
     pub errors: BTreeMap<String, String>,
@@ -47,8 +49,24 @@ impl Definitions {
 
     /// Parses the files in force. An invalid file is left out and does not affect the others.
     pub fn parse(revision: i64, files: RevisionFiles, engine: SqlEngine) -> Self {
+        let (data, errors) = data_tables(&files.operator);
+        Self::with_data(revision, files, engine, data, errors)
+    }
+
+    /// Returns the same files as SQLite reads them, for fixtures and simulations.
+    pub fn on_sqlite(&self) -> Self {
+        let data = self.data.clone();
+        Self::with_data(self.revision, self.files.clone(), SqlEngine::Sqlite, data, BTreeMap::new())
+    }
+
+    fn with_data(
+        revision: i64,
+        files: RevisionFiles,
+        engine: SqlEngine,
+        data: DataTables,
+        mut errors: BTreeMap<String, String>,
+    ) -> Self {
         let effective = effective_files(&files);
-        let mut errors = BTreeMap::new();
         let mut repairs = RepairSet::default();
         for (path, text) in &effective {
             let Some(DefinitionName::Repair(name)) = DefinitionName::of(path) else { continue };
@@ -69,6 +87,7 @@ impl Definitions {
             let path = Path::new(file.path);
             match check_variant(path, engine).and_then(|()| Goal::parse(path, file.text, engine)) {
                 Ok(mut goal) => {
+                    goal.use_data(&data, engine);
                     fit_triggers_to_step(&mut goal, &repairs);
                     // Without its repair, the goal can still report and restrict placements.
                     if let Err(error) = check_repair(&goal, &subjects) {
@@ -96,7 +115,7 @@ impl Definitions {
         let repairs = Arc::new(repairs);
         let policy = Policy::default();
         let mut parsed =
-            Self { revision, files, policy, goals, repairs, errors, invalid_rules, engine };
+            Self { revision, files, policy, goals, repairs, data, errors, invalid_rules, engine };
         parsed.apply_policy();
         parsed
     }

@@ -6,15 +6,18 @@ use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 
 use trued_goals::builtin::write_new;
+use trued_goals::data::{self, MAX_DATA_BYTES};
 use trued_goals::diagnostic::utf8;
 use trued_goals::file::MAX_FILE_BYTES;
 use trued_goals::header;
 use trued_model::revision::{DefinitionFiles, POLICY_FILE};
 
-use crate::files::{DefinitionName, MAX_FILES, MAX_TOTAL_BYTES, invalid_path_error};
+use crate::files::{DefinitionName, exceeded_limit, invalid_path_error};
 
 /// The subdirectories that hold definitions, with the extension of their files.
 const KINDS: [(&str, &str); 2] = [("goals", ".sql"), ("repairs", ".toml")];
+/// Extensions of tables that are not read, which in `data/` is a mistake.
+const OTHER_TABLES: [&str; 6] = ["csv", "tsv", "xls", "xlsx", "ods", "numbers"];
 /// Levels that are searched for misplaced files. Ends a loop of symlinks.
 const MAX_DEPTH: usize = 8;
 
@@ -29,8 +32,8 @@ pub enum DirectoryError {
     Invalid(String),
 }
 
-/// Reads `policy.toml`, `goals/*.sql`, `*.sql` (as if they were in `goals/`) and `repairs/*.toml`.
-/// Skips hidden files, editor backups, fixtures and unrelated files.
+/// Reads `policy.toml`, `goals/*.sql`, `*.sql` (as if they were in `goals/`), `repairs/*.toml` and
+/// `data/*.csv`. Skips hidden files, editor backups, fixtures and unrelated files.
 ///
 /// # Errors
 /// Fails if a goal or repair is where it would not be read, or if `dir` has none of these.
@@ -63,7 +66,7 @@ pub fn read_directory(dir: &Path) -> Result<DefinitionFiles, DirectoryError> {
     Ok(files)
 }
 
-/// Like [`read_directory`], but looks only at `policy.toml`, `goals/` and `repairs/`, for a
+/// Like [`read_directory`], but looks only at `policy.toml` and the subdirectories, for a
 /// directory that has other uses too.
 pub fn read_subdirectories(dir: &Path) -> Result<DefinitionFiles, DirectoryError> {
     let mut files = DefinitionFiles::new();
@@ -94,7 +97,37 @@ fn add_subdirectories(files: &mut DefinitionFiles, dir: &Path) -> Result<(), Dir
             }
         }
     }
+    add_data(files, dir)
+}
+
+/// Reads only `data/*.csv` below `dir`.
+pub fn read_data(dir: &Path) -> Result<DefinitionFiles, DirectoryError> {
+    let mut files = DefinitionFiles::new();
+    add_data(&mut files, dir)?;
+    Ok(files)
+}
+
+fn add_data(files: &mut DefinitionFiles, dir: &Path) -> Result<(), DirectoryError> {
+    let data = dir.join("data");
+    if !data.is_dir() {
+        return Ok(());
+    }
+    for path in visible_entries(&data)? {
+        let name = file_name(&path);
+        let is_table = OTHER_TABLES.iter().any(|extension| has_extension(&path, extension));
+        if path.extension() == Some(OsStr::new("csv")) {
+            add_file(files, "data", &path)?;
+        } else if is_table && !data.join(format!("{}.csv", stem_of(&name))).exists() {
+            // Only beside its export is a spreadsheet not meant to be read.
+            return Err(misplaced_error(&path));
+        }
+    }
     Ok(())
+}
+
+/// Returns a file name without its extensions, and without the prefix of Excel's lock files.
+fn stem_of(name: &str) -> &str {
+    name.trim_start_matches("~$").split('.').next().unwrap_or_default()
 }
 
 /// Rejects each SQL or TOML file at or below a path that is skipped in `goals/` or `repairs/`.
@@ -125,7 +158,8 @@ fn reject_stray_definition(path: &Path) -> Result<(), DirectoryError> {
     } else {
         has_extension(path, "toml") && read_file(path).is_ok_and(|text| has_repair_step(&text))
     };
-    let is_policy = file_name(path).eq_ignore_ascii_case(POLICY_FILE);
+    let name = file_name(path).to_ascii_lowercase();
+    let is_policy = name.trim_end_matches(".txt") == POLICY_FILE;
     if is_definition || is_policy { Err(misplaced_error(path)) } else { Ok(()) }
 }
 
@@ -138,9 +172,9 @@ fn has_repair_step(text: &str) -> bool {
 
 fn misplaced_error(path: &Path) -> DirectoryError {
     DirectoryError::Invalid(format!(
-        "{}:1:1: misplaced file; use policy.toml, goals/NAME.sql, goals/tests/NAME.toml or \
-         repairs/NAME.toml, in lower case, or start the name of the file or its directory with a \
-         dot to ignore it",
+        "{}:1:1: misplaced file; use policy.toml, goals/NAME.sql, goals/tests/NAME.toml, \
+         repairs/NAME.toml or data/NAME.csv, in lower case and without another extension, or \
+         start the name of the file or its directory with a dot to ignore it",
         path.display()
     ))
 }
@@ -164,9 +198,10 @@ fn file_name(path: &Path) -> String {
     path.file_name().unwrap_or_default().to_string_lossy().into_owned()
 }
 
-/// Ignores case.
+/// Ignores case, and the `.txt` that some editors append.
 fn has_extension(path: &Path, extension: &str) -> bool {
-    path.extension().is_some_and(|found| found.eq_ignore_ascii_case(extension))
+    let name = file_name(path).to_ascii_lowercase();
+    name.trim_end_matches(".txt").rsplit_once('.').is_some_and(|(_, found)| found == extension)
 }
 
 fn add_file(files: &mut DefinitionFiles, kind: &str, path: &Path) -> Result<(), DirectoryError> {
@@ -177,17 +212,16 @@ fn add_file(files: &mut DefinitionFiles, kind: &str, path: &Path) -> Result<(), 
             path.display()
         )));
     }
-    let bytes: usize = files.values().map(String::len).sum();
-    if files.len() > MAX_FILES || bytes > MAX_TOTAL_BYTES {
-        return Err(DirectoryError::Invalid(format!(
-            "{} has more than {MAX_FILES} files or {MAX_TOTAL_BYTES} bytes",
-            path.parent().unwrap_or(path).display()
-        )));
-    }
-    Ok(())
+    exceeded_limit(files).map_or(Ok(()), |limit| {
+        let directory = path.parent().unwrap_or(path).display();
+        Err(DirectoryError::Invalid(format!("{directory} has {limit}")))
+    })
 }
 
-fn read_file(path: &Path) -> Result<String, DirectoryError> {
+/// Reads one file of any kind, within the limit of that kind.
+pub fn read_file(path: &Path) -> Result<String, DirectoryError> {
+    let is_data = has_extension(path, "csv");
+    let limit = if is_data { MAX_DATA_BYTES } else { MAX_FILE_BYTES };
     let unreadable = |error| DirectoryError::Read { path: path.to_owned(), error };
     let invalid =
         |problem: &str| DirectoryError::Invalid(format!("{}:1:1: {problem}", path.display()));
@@ -199,13 +233,14 @@ fn read_file(path: &Path) -> Result<String, DirectoryError> {
     let mut bytes = Vec::new();
     let file = File::open(path).map_err(unreadable)?;
     // The extra byte distinguishes a file at the limit from a larger one.
-    file.take(MAX_FILE_BYTES as u64 + 1).read_to_end(&mut bytes).map_err(unreadable)?;
-    if bytes.len() > MAX_FILE_BYTES {
-        return Err(invalid(&format!("the file is longer than {MAX_FILE_BYTES} bytes")));
+    file.take(limit as u64 + 1).read_to_end(&mut bytes).map_err(unreadable)?;
+    if bytes.len() > limit {
+        return Err(invalid(&format!("the file is longer than {limit} bytes")));
     }
-    let text = utf8(path, bytes).map_err(|error| DirectoryError::Invalid(error.to_string()))?;
+    let text = if is_data { data::decode(path, &bytes) } else { utf8(path, bytes) };
+    let text = text.map_err(|error| DirectoryError::Invalid(error.to_string()))?;
     if text.contains('\0') {
-        return Err(invalid("the file contains a zero byte"));
+        return Err(invalid("the file contains a zero byte; save it as UTF-8"));
     }
     Ok(text)
 }
@@ -260,6 +295,12 @@ mod tests {
             ("goals/team/deeper/a.sql", GOAL),
             ("goals/tests/a.sql", GOAL),
             ("goals/a.SQL", GOAL),
+            ("goals/a.sql.txt", GOAL),
+            ("a.sql.txt", GOAL),
+            ("policy.toml.txt", ""),
+            ("data/a.CSV", ""),
+            ("data/a.csv.txt", ""),
+            ("data/a.xlsx", ""),
             ("repairs/a.sql", GOAL),
             ("goal/a.sql", GOAL),
             ("a.SQL", GOAL),

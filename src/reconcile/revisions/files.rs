@@ -3,20 +3,24 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::path::Path;
+use std::sync::Arc;
 
 use trued_goals::SqlEngine;
+use trued_goals::data::{DataTable, DataTables, MAX_DATA_BYTES, table_name};
 use trued_goals::file::{MAX_FILE_BYTES, is_valid_name, stem};
 use trued_model::revision::{DefinitionFiles, FileChange, POLICY_FILE, RevisionFiles};
 
 /// Limits on the operator's files. A typical fleet has dozens, of a kilobyte each.
-pub(crate) const MAX_FILES: usize = 1_000;
-pub(crate) const MAX_TOTAL_BYTES: usize = 4 << 20;
+const MAX_FILES: usize = 1_000;
+const MAX_TOTAL_BYTES: usize = 4 << 20;
 
 /// What a file defines. A goal can have a file for each engine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum DefinitionName<'a> {
     Goal(&'a str),
     Repair(&'a str),
+    /// The name of the file, with its extension.
+    Data(&'a str),
     Policy,
 }
 
@@ -34,6 +38,7 @@ impl<'a> DefinitionName<'a> {
             ("repairs", file) => {
                 file.strip_suffix(".toml").filter(|name| is_valid_name(name)).map(Self::Repair)
             }
+            ("data", file) => table_name(file).map(|_| Self::Data(file)),
             _ => None,
         }
     }
@@ -44,6 +49,7 @@ impl fmt::Display for DefinitionName<'_> {
         match self {
             Self::Goal(name) => f.write_str(name),
             Self::Repair(name) => write!(f, "repair {name}"),
+            Self::Data(file) => write!(f, "data/{file}"),
             Self::Policy => f.write_str(POLICY_FILE),
         }
     }
@@ -51,21 +57,58 @@ impl fmt::Display for DefinitionName<'_> {
 
 pub(crate) fn invalid_path_error(path: &str) -> String {
     format!(
-        "{}:1:1: invalid file name; use policy.toml, goals/NAME.sql or repairs/NAME.toml, with \
-         lower case letters, digits and - in NAME",
+        "{}:1:1: invalid file name; use policy.toml, goals/NAME.sql, repairs/NAME.toml or \
+         data/NAME.csv, with lower case letters, digits, - and _ in NAME",
         path.escape_debug()
     )
 }
 
+fn is_data(path: &str) -> bool {
+    path.starts_with("data/")
+}
+
+/// Returns the limit on all files together that these exceed, if any.
+pub(crate) fn exceeded_limit(files: &DefinitionFiles) -> Option<String> {
+    let bytes = |of_data: bool| -> usize {
+        files.iter().filter(|(path, _)| is_data(path) == of_data).map(|(_, text)| text.len()).sum()
+    };
+    if files.len() > MAX_FILES || bytes(false) > MAX_TOTAL_BYTES {
+        return Some(format!("more than {MAX_FILES} files or {MAX_TOTAL_BYTES} bytes"));
+    }
+    (bytes(true) > MAX_DATA_BYTES).then(|| format!("more than {MAX_DATA_BYTES} bytes of data"))
+}
+
+/// Parses the data files among `files`. Returns the valid tables, and the other files' errors by
+/// path.
+pub fn data_tables(files: &DefinitionFiles) -> (DataTables, BTreeMap<String, String>) {
+    let mut tables = DataTables::new();
+    let mut errors = BTreeMap::new();
+    for (path, text) in files {
+        let Some(name) = path.strip_prefix("data/").and_then(table_name) else { continue };
+        let error = match DataTable::parse(&name, Path::new(path), text) {
+            Ok(_) if tables.contains_key(&name) => {
+                format!("{path}:1:1: another file is also the table {name}; rename one")
+            }
+            Ok(table) => {
+                tables.insert(name, Arc::new(table));
+                continue;
+            }
+            Err(error) => error.to_string(),
+        };
+        errors.insert(path.clone(), error);
+    }
+    (tables, errors)
+}
+
 /// Returns why these files cannot be stored, whatever they define.
 pub(crate) fn storage_errors(files: &DefinitionFiles) -> Vec<String> {
-    if files.len() > MAX_FILES || files.values().map(String::len).sum::<usize>() > MAX_TOTAL_BYTES {
-        return vec![format!("there are more than {MAX_FILES} files or {MAX_TOTAL_BYTES} bytes")];
+    if let Some(limit) = exceeded_limit(files) {
+        return vec![format!("there are {limit}")];
     }
     let check = |(path, text): (&String, &String)| {
         if DefinitionName::of(path).is_none() {
             Some(invalid_path_error(path))
-        } else if text.len() > MAX_FILE_BYTES {
+        } else if text.len() > MAX_FILE_BYTES && !is_data(path) {
             Some(format!("{path}:1:1: the file is longer than {MAX_FILE_BYTES} bytes"))
         } else {
             // PostgreSQL cannot store it.

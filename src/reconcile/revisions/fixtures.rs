@@ -44,7 +44,7 @@ impl Proposal {
     /// Returns each goal with its fixture, and whether that is a built-in one.
     fn fixtures<'a>(&self, supplied: &'a BTreeMap<String, String>) -> Vec<(Goal, &'a str, bool)> {
         let shipped = Definitions::builtin(SqlEngine::Sqlite);
-        let on_sqlite = Definitions::parse(0, self.proposed.files.clone(), SqlEngine::Sqlite);
+        let on_sqlite = self.proposed.on_sqlite();
         let mut fixtures = Vec::new();
         for (name, goal) in &self.proposed.goals {
             if self.current.goals.get(name).is_some_and(|old| same_rows(old, goal)) {

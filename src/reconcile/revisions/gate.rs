@@ -9,7 +9,8 @@ use trued_model::exception::Effect;
 use trued_model::goal::GoalMode;
 use trued_model::humanize::format_count;
 use trued_model::revision::RiskKind;
-use trued_model::simulation::{Fault, SimulationError, SimulationReport};
+use trued_model::simulation::{Fault, SimulationError, SimulationReport, Task};
+use trued_planner::Repair;
 
 use crate::meaning::same_timing;
 use crate::{Definitions, Proposal};
@@ -30,10 +31,17 @@ impl Proposal {
     pub(crate) fn judge_files(&mut self) {
         for (name, old) in &self.current.goals {
             let is_kept = self.proposed.goals.get(name).is_some_and(|new| {
-                self.proposed.acts_as_before(new, &self.current) && same_timing(old, new)
+                // No preview shows which faults a goal will overlook.
+                let is_confirmed = self.still_confirmed.contains(name) && !self.is_relied_on(old);
+                (is_confirmed || self.proposed.acts_as_before(new, &self.current))
+                    && same_timing(old, new)
             });
             if !is_kept && let Some(what) = self.guarded_as(old) {
-                self.review.admin_reasons.push(format!("it changes {name}, which is {what}"));
+                let new = self.proposed.goals.get(name);
+                let is_of_data =
+                    new.is_some_and(|new| new.text == old.text && new.data != old.data);
+                let part = if is_of_data { "the data of " } else { "" };
+                self.review.admin_reasons.push(format!("it changes {part}{name}, which is {what}"));
             }
         }
 
@@ -84,14 +92,18 @@ impl Proposal {
             return Some("a storage limit");
         }
         let repair = self.current.repair_of(goal)?;
-        // An operator's extra scrubs and moves are not what the fleet relies on.
-        let is_relied_on = self.current.is_builtin(&goal.name) || repair.restores_redundancy();
-        if self.current.heals(goal) && is_relied_on {
+        if self.is_relied_on(goal) {
             return Some("a goal that heals or backs up");
         }
         let only_raises = repair.step.sets_factor() && !goal.budget.declares_destruction();
         let deletes = repair.can_delete(&self.harmless_programs) && !only_raises;
         deletes.then_some("a goal that can delete")
+    }
+
+    /// An operator's extra scrubs and moves are not what the fleet relies on.
+    fn is_relied_on(&self, goal: &Goal) -> bool {
+        let restores = self.current.repair_of(goal).is_some_and(Repair::restores_redundancy);
+        self.current.heals(goal) && (restores || self.current.is_builtin(&goal.name))
     }
 
     fn judge_outcome(&mut self, report: &SimulationReport) {
@@ -131,6 +143,18 @@ impl Proposal {
             let is_backup = regression.fault == Fault::OutdatedBackup;
             let kind = if is_backup { RiskKind::StopsBackups } else { RiskKind::StopsHealing };
             review.add_risk(kind, regression.message.clone());
+        }
+        for timing in report.timings.iter().filter(|timing| timing.is_slower()) {
+            let fault = match timing.task {
+                Task::HealFileserver => Some(Fault::LostFileserver),
+                Task::FinishPush => Some(Fault::InDoubtPush),
+                Task::BackUpChange => Some(Fault::OutdatedBackup),
+                Task::ScrubEverything => None,
+            };
+            // Whoever accepts that it stops need not also accept that it is slower.
+            if report.regressions.iter().all(|regression| Some(regression.fault) != fault) {
+                review.add_risk(RiskKind::Slower, timing.to_string());
+            }
         }
         // Healing that is turned back on only reveals what an outage blocks anyway.
         let resumes_healing = |name: &str| {

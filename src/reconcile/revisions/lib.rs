@@ -37,7 +37,9 @@ pub use definitions::policy::{
     Policy, ROUTING_RULES, SetError, effective_values, set_values, tuned_paths, upgrade_mutes,
     upgrade_policy,
 };
-pub use directory::{DirectoryError, read_directory, read_subdirectories, write_directory};
-pub use files::{builtin_files, changes, effective_files};
+pub use directory::{
+    DirectoryError, read_data, read_directory, read_file, read_subdirectories, write_directory,
+};
+pub use files::{builtin_files, changes, data_tables, effective_files};
 pub use preview::{Lowered, count_lowered};
 pub use review::{Proposal, review};

@@ -9,7 +9,7 @@ use trued_db::storage::repositories;
 use trued_db::{Database, Result};
 use trued_goals::Goal;
 use trued_goals::file::Budget;
-use trued_goals::session::{EvaluationSummary, GoalEvaluator};
+use trued_goals::session::{EvaluationSummary, GoalError, GoalEvaluator};
 use trued_model::finding::{DUPLICATE_SUBJECT_HINT, Subject, Violation, desired_replicas};
 use trued_model::humanize::format_count;
 use trued_model::id::RepositoryId;
@@ -51,21 +51,20 @@ impl Rows {
     }
 }
 
-/// Adds the goal's preview to `review`, or an error if its query fails within `time_left`.
-pub(crate) async fn add_preview(
-    review: &mut ChangeReview,
-    db: &Database,
+/// A changed goal.
+#[derive(Clone, Copy)]
+pub(crate) struct Versions<'a> {
+    pub(crate) goal: &'a Goal,
+    /// The version in force, if only its data files differ.
+    pub(crate) with_old_data: Option<&'a Goal>,
+}
+
+async fn evaluate(
     evaluator: &GoalEvaluator,
-    definitions: &Definitions,
     goal: &Goal,
-    time_left: Duration,
-) -> Result<()> {
-    let bounded = Goal {
-        max_rows: goal.max_rows.min(MAX_ROWS),
-        timeout: preview_timeout(db, goal).await?.min(time_left),
-        ..goal.clone()
-    };
-    let evaluator = evaluator.clone().with_placement_rules(definitions.placement_rules());
+    timeout: Duration,
+) -> std::result::Result<(Rows, EvaluationSummary), GoalError> {
+    let bounded = Goal { max_rows: goal.max_rows.min(MAX_ROWS), timeout, ..goal.clone() };
     let (sender, mut receiver) = mpsc::channel::<Vec<Violation>>(2);
     let collect = async {
         let mut rows = Rows::default();
@@ -77,25 +76,71 @@ pub(crate) async fn add_preview(
         rows
     };
     let (outcome, rows) = tokio::join!(evaluator.evaluate(&bounded, sender), collect);
-    let summary = match outcome {
-        Ok(summary) => summary,
-        Err(error) => {
-            review.errors.push(error.message);
-            return Ok(());
+    Ok((rows, outcome?))
+}
+
+/// Rejects a result that could not become findings.
+fn check_rows(
+    goal: &Goal,
+    rows: &Rows,
+    summary: &EvaluationSummary,
+) -> std::result::Result<(), String> {
+    // A large fleet may well have more violations than are stored, but not more than subjects.
+    let is_excessive = summary.truncated
+        && summary.population.is_none_or(|subjects| summary.rows > subjects.unsigned_abs());
+    let message = match &rows.duplicate {
+        Some(subject) if !goal.data.tables.is_empty() => format!(
+            "the query returns {subject} twice; look for a repeated row in its data files, or \
+             {DUPLICATE_SUBJECT_HINT}"
+        ),
+        Some(subject) => format!("the query returns {subject} twice; {DUPLICATE_SUBJECT_HINT}"),
+        None if is_excessive => format!(
+            "the query returns more than {}; check its joins, narrow its WHERE clause or add \
+             `-- batch:`",
+            format_count(summary.rows, "row")
+        ),
+        None => return Ok(()),
+    };
+    Err(goal.format_error(goal.query.file_offset(0), message))
+}
+
+/// Adds the goal's preview to `review`, or an error if its query fails within `time_left`. Returns
+/// whether only its data has changed, and what was confirmed still covers what it does.
+pub(crate) async fn add_preview(
+    review: &mut ChangeReview,
+    db: &Database,
+    evaluator: &GoalEvaluator,
+    definitions: &Definitions,
+    Versions { goal, with_old_data }: Versions<'_>,
+    time_left: Duration,
+) -> Result<bool> {
+    let timeout = preview_timeout(db, goal).await?.min(time_left);
+    let evaluator = evaluator.clone().with_placement_rules(definitions.placement_rules());
+    let evaluated = evaluate(&evaluator, goal, timeout).await.map_err(|error| error.message);
+    let checked = evaluated
+        .and_then(|(rows, summary)| check_rows(goal, &rows, &summary).map(|()| (rows, summary)));
+    let (rows, summary) = match checked {
+        Ok(result) => result,
+        Err(message) => {
+            review.errors.push(message);
+            return Ok(false);
         }
     };
-    if let Some(subject) = &rows.duplicate {
-        let message = format!("the query returns {subject} twice; {DUPLICATE_SUBJECT_HINT}");
-        review.errors.push(goal.format_error(goal.query.file_offset(0), message));
-        return Ok(());
-    }
 
-    if goal.is_enforced_storage_limit() {
+    let fills_batch =
+        goal.batch.as_ref().is_some_and(|batch| summary.rows >= u64::from(batch.size));
+    let mut is_confirmed = false;
+    if let Some(old) = with_old_data.filter(|_| !summary.truncated && !fills_batch)
+        && let Ok((before, _)) = evaluate(&evaluator, old, timeout).await
+    {
+        is_confirmed = is_covered(db, definitions, goal, &before, &rows).await?;
+    }
+    if goal.is_enforced_storage_limit() && !is_confirmed {
         add_refusals(review, goal, &summary);
     }
 
     let repair = definitions.repair_of(goal);
-    let destructive = match repair {
+    let destructive = match repair.filter(|_| !is_confirmed) {
         Some(repair) => {
             destructive_effect(&mut review.warnings, db, definitions, goal, repair, &rows).await?
         }
@@ -106,8 +151,7 @@ pub(crate) async fn add_preview(
         let reason = format!("{} {} and affects {subjects} now", goal.name, effect.description);
         review.add_destructive(effect.subjects, reason);
     }
-    let fills_batch =
-        goal.batch.as_ref().is_some_and(|batch| summary.rows >= u64::from(batch.size));
+
     if summary.truncated || (fills_batch && destructive.is_some()) {
         let message = format!("only the first {} violations were counted", summary.rows);
         review.warnings.push(goal.format_error(0, message));
@@ -120,7 +164,28 @@ pub(crate) async fn add_preview(
         refuses_growth: goal.is_enforced_storage_limit(),
         destructive,
     });
-    Ok(())
+    Ok(is_confirmed)
+}
+
+/// Whether the goal does nothing with its new data that an admin would have to confirm.
+async fn is_covered(
+    db: &Database,
+    definitions: &Definitions,
+    goal: &Goal,
+    before: &Rows,
+    after: &Rows,
+) -> Result<bool> {
+    // Lifting a limit needs an admin too.
+    if goal.is_enforced_storage_limit() {
+        return Ok(after.subjects == before.subjects);
+    }
+    if definitions.repair_of(goal).is_some_and(|repair| repair.step.sets_factor()) {
+        let mut added = after.desired_factors.clone();
+        added.retain(|id, factor| before.desired_factors.get(id) != Some(factor));
+        let lowered = count_lowered(db, &added, definitions.policy.replication.minimum).await?;
+        return Ok(lowered.allowed + lowered.blocked == 0);
+    }
+    Ok(after.subjects.is_subset(&before.subjects))
 }
 
 /// The default timeout suits the largest fleets. On a smaller one, an operator should not wait that

@@ -16,7 +16,7 @@ use crate::definitions::policy;
 use crate::files::{DefinitionName, by_name, changes, storage_errors};
 use crate::meaning::{same_rows, same_timing};
 use crate::overlay::overlay;
-use crate::preview::add_preview;
+use crate::preview::{Versions, add_preview};
 use crate::summary::summarize;
 use crate::{Definitions, strict_rules, windows};
 
@@ -30,6 +30,9 @@ pub struct Proposal {
     pub current: Arc<Definitions>,
     pub proposed: Arc<Definitions>,
     pub(crate) harmless_programs: BTreeSet<String>,
+    /// Goals of which only the data has changed, in a way that needs no confirmation. They keep
+    /// their allowance and their budget.
+    pub(crate) still_confirmed: BTreeSet<String>,
 }
 
 impl Proposal {
@@ -53,7 +56,9 @@ pub async fn review(
     if !errors.is_empty() {
         let summary = "invalid files".to_owned();
         let review = ChangeReview { base, summary, errors, ..ChangeReview::default() };
-        return Ok(Proposal { review, proposed: Arc::clone(&current), current, harmless_programs });
+        let proposed = Arc::clone(&current);
+        let still_confirmed = BTreeSet::new();
+        return Ok(Proposal { review, current, proposed, harmless_programs, still_confirmed });
     }
 
     // The files may be those of an old revision, or of a directory that is as old.
@@ -70,9 +75,10 @@ pub async fn review(
     };
     policy::check_fit(&mut review, db, &current, &proposed).await?;
     // Boxed to keep the callers' futures small.
-    Box::pin(check_goals(&mut review, db, evaluator, &current, &proposed)).await?;
+    let still_confirmed =
+        Box::pin(check_goals(&mut review, db, evaluator, &current, &proposed)).await?;
 
-    let mut proposal = Proposal { review, current, proposed, harmless_programs };
+    let mut proposal = Proposal { review, current, proposed, harmless_programs, still_confirmed };
     if proposal.review.errors.is_empty() {
         proposal.judge_files();
         let Proposal { review, current, proposed, .. } = &mut proposal;
@@ -81,14 +87,21 @@ pub async fn review(
     Ok(proposal)
 }
 
-/// Validates the goals whose text differs, and previews those that act differently.
+/// Validates the goals whose text differs, and previews those that act differently. Returns
+/// [`Proposal::still_confirmed`].
 async fn check_goals(
     review: &mut ChangeReview,
     db: &Database,
     evaluator: &GoalEvaluator,
     current: &Definitions,
     proposed: &Definitions,
-) -> Result<()> {
+) -> Result<BTreeSet<String>> {
+    let evaluator = &evaluator.clone().with_data(proposed.data.clone());
+    let mut still_confirmed = BTreeSet::new();
+    // A goal would only add that the table of an invalid file is missing.
+    if proposed.errors.keys().any(|path| path.starts_with("data/")) {
+        return Ok(still_confirmed);
+    }
     let deadline = Instant::now() + REVIEW_TIMEOUT;
     for (name, goal) in &proposed.goals {
         let old = current.goals.get(name);
@@ -110,10 +123,14 @@ async fn check_goals(
             break;
         }
         if validate(review, db, evaluator, proposed, goal).await? && is_changed {
-            add_preview(review, db, evaluator, proposed, goal, time_left).await?;
+            let with_old_data = old.filter(|_| proposed.is_defined_as_before(goal, current));
+            let versions = Versions { goal, with_old_data: with_old_data.map(Arc::as_ref) };
+            if add_preview(review, db, evaluator, proposed, versions, time_left).await? {
+                still_confirmed.insert(name.clone());
+            }
         }
     }
-    Ok(())
+    Ok(still_confirmed)
 }
 
 /// Adds the goal's errors and warnings to `review`. Returns whether the goal is valid.

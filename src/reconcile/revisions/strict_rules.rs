@@ -16,7 +16,7 @@ use trued_model::placement::NewRepository;
 use trued_model::revision::ChangeReview;
 
 use crate::Definitions;
-use crate::meaning::same_rows;
+use crate::meaning::{same_query, same_rows};
 
 /// Pairs of a repository and a fileserver on which two versions of a rule are compared.
 const MAX_PLACEMENTS: usize = 2_000_000;
@@ -91,6 +91,11 @@ async fn check_weakened(
     if examined * fileservers >= MAX_PLACEMENTS {
         let name = &old.name;
         review.warnings.push(format!("{name} may also release any repository named after {after}"));
+    }
+    let is_complete = examined * fileservers.max(1) < MAX_PLACEMENTS;
+    // New data is judged by its effects alone.
+    if released == 0 && is_complete && new.is_some_and(|new| same_query(old, new)) {
+        return Ok(());
     }
     let reason = format!(
         "{} may allow copies that it forbids now, for {released} of {} examined",

@@ -8,9 +8,9 @@ use trued_controller::ControllerSettings;
 use trued_db::Database;
 use trued_db::reconcile::{candidates, programs};
 use trued_db::topology::fileservers;
+use trued_goals::Goal;
 use trued_goals::file::GoalKind;
 use trued_goals::session::GoalEvaluator;
-use trued_goals::{Goal, SqlEngine};
 use trued_model::ByteSize;
 use trued_model::finding::{Subject, Violation, desired_replicas};
 use trued_model::fleet::{Fileserver, Intent};
@@ -170,7 +170,7 @@ impl Change {
 
     /// Returns the changed goals that read whole repositories, in their SQLite variants.
     pub(super) fn readers(&self, live: &Definitions) -> Vec<Reader> {
-        let definitions = Definitions::parse(live.revision, live.files.clone(), SqlEngine::Sqlite);
+        let definitions = live.on_sqlite();
         let reader = |name: &String| {
             // Without such a variant, it fails in the copy, which makes the plan incomplete.
             let goal = definitions.goals.get(name).or_else(|| live.goals.get(name))?;

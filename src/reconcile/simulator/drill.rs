@@ -24,7 +24,7 @@ use super::ledger::Ledger;
 use super::world::World;
 
 /// Real repositories that each fault is tried on.
-const MODELS: usize = 4;
+pub(super) const MODELS: usize = 4;
 /// Jumps of the clock while a fault remains. A fault may take a day to heal.
 const JUMPS: [Duration; 2] = [Duration::ZERO, Duration::from_hours(24)];
 

@@ -32,6 +32,7 @@ mod report;
 mod sample;
 mod steps;
 mod strata;
+mod timing;
 mod weights;
 mod world;
 
@@ -89,6 +90,10 @@ impl Simulator {
         let mut report = SimulationReport::default();
         // The drill is short. It comes first so that a long comparison cannot use up its time.
         drill::check(self, &change, deadline, &mut report).await?;
+        match tokio::time::timeout_at(deadline, Box::pin(timing::compare(self, &change))).await {
+            Ok(timings) => report.timings = timings?,
+            Err(_) => report.incomplete.push("estimating the times ran out of time".to_owned()),
+        }
         if change.may_have_effects() || recovery_hold::awaits_policy(&self.database).await? {
             self.compare(&change, deadline, &mut report).await?;
         } else {

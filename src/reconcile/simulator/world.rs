@@ -12,7 +12,6 @@ use trued_db::reconcile::{attempts, circuit_breakers, goals};
 use trued_db::simulation::{SimulationDatabase, Spread, spreads};
 use trued_db::topology::fileservers;
 use trued_db::{Database, DatabaseError};
-use trued_goals::SqlEngine;
 use trued_goals::session::GoalEvaluator;
 use trued_model::attempt::{Attempt, AttemptEvent, AttemptOutcome};
 use trued_model::circuit_breaker::{PARTITIONED, REBUILT, START};
@@ -33,7 +32,7 @@ use reading::Reader;
 pub(super) mod reading;
 
 /// Rate of a transfer that no bandwidth limit applies to.
-const ASSUMED_RATE: ByteSize = ByteSize::mib(100);
+pub(super) const ASSUMED_RATE: ByteSize = ByteSize::mib(100);
 /// Time from the start of a lone small attempt to the round that its end triggers, as measured.
 const TURNOVER: Duration = Duration::from_millis(300);
 /// Small attempts that a fileserver is assumed to complete per `dispatch.interval`.
@@ -134,8 +133,7 @@ impl World {
         let db = scratch.database();
         trued_db::policy::fleet_settings::set_factors(db, live.policy.replication).await?;
         let harmless = trued_db::reconcile::programs::harmless(db).await?;
-        let mut definitions =
-            Definitions::parse(live.revision, live.files.clone(), SqlEngine::Sqlite);
+        let mut definitions = live.on_sqlite();
         let (goals, missing): (BTreeSet<_>, BTreeSet<_>) =
             goals.into_iter().partition(|name| definitions.goals.contains_key(name));
         definitions.goals.retain(|name, _| goals.contains(name));

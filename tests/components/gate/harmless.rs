@@ -113,7 +113,7 @@ const EDITS: [(&str, &str, &str); 16] = [
 #[ignore = "slow"]
 async fn harmless_edits_of_healing_goals_need_an_admin_and_no_flag() {
     let fleet = Fleet::populated(100).await;
-    let error = fleet.try_apply(edit("replicas-suffice", "' replicas'", "' copies'")).await;
+    let error = fleet.try_apply(edit("replicas-suffice", "THEN 600", "THEN 650")).await;
     assert!(error.unwrap_err().message.starts_with("this change needs an admin;"));
     for (goal, from, to) in EDITS {
         let applied = fleet.try_apply_as(OperatorRole::Admin, edit(goal, from, to)).await;

@@ -1,6 +1,7 @@
 //! Mistakes of one token in the goals in force. The labels come from reading the SQL.
 
 use trued_admin::error::ErrorKind;
+use trued_api_types::ChangeSource;
 use trued_db::testing::exceptions::pause;
 use trued_model::operator::OperatorRole;
 use trued_model::simulation::{Fault, Regression};
@@ -188,4 +189,42 @@ async fn mistakes_that_cost_zones_disk_or_reading_are_refused() {
     let in_force = ["archive-on-hdd", "prod-avoids-rack-1", "large-have-four", "prod-scrubbed"];
     fleet.install(&in_force).await;
     assert_refused_by(&fleet, COSTLY).await;
+}
+
+/// Values that break no condition, but make the fleet far slower.
+const SLOWER_VALUES: [(&str, &str); 8] = [
+    ("goals.replicas-scrubbed.param.age", "3000d"),
+    ("goals.pushes-finish.param.after", "5h"),
+    ("goals.backups-current.param.delay", "5h"),
+    ("goals.backups-current.schedule", "0 0 */6 * * *"),
+    ("limits.re-replicate.starts_per_minute", "6"),
+    ("limits.re-replicate.in_flight", "1"),
+    ("limits.re-replicate.bytes_per_second", "64KiB"),
+    ("limits.scrub.starts_per_minute", "3"),
+];
+
+const SLOWER_BATCHES: [(&str, &str, &str); 2] = [
+    ("replicas-scrubbed", "20000", "20"),
+    ("replicas-suffice", ", repair-finished", "\n-- batch: 100 order by priority desc"),
+];
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn mistakes_in_parameters_batches_and_limits_are_refused() {
+    let fleet = Fleet::populated(100).await;
+    fleet.execute("UPDATE counters SET value = 3000000 WHERE name = 'replicas'").await;
+    fleet.execute("UPDATE fileservers SET disk_used = 1000000000000").await;
+    let set =
+        |(key, value): (&str, &str)| ChangeSource::Set([(key.into(), Some(value.into()))].into());
+    let batches = SLOWER_BATCHES.map(|(goal, from, to)| edit(goal, from, to));
+    let mut survivors = Vec::new();
+    for source in SLOWER_VALUES.map(set).into_iter().chain(batches) {
+        match fleet.try_apply_as(OperatorRole::Admin, source.clone()).await {
+            Err(error) if error.message.contains("--accept slower") => {}
+            result => {
+                survivors.push(format!("{source:?}: {:?}", result.map(|it| it.plan.simulation)));
+            }
+        }
+    }
+    assert!(survivors.is_empty(), "{}", survivors.join("\n\n"));
 }

@@ -3,7 +3,7 @@
 use trued_model::simulation::Scenario;
 use trued_revisions::{Proposal, review};
 use trued_testkit::on_each_engine;
-use trued_testkit::recipes::{Recipe, recipes};
+use trued_testkit::recipes::{Recipe, data_files, recipes};
 
 use super::Fleet;
 
@@ -13,7 +13,8 @@ const ALTERNATIVES: [&str; 4] = ["two-on-ssd", "unused-on-hdd", "forks-away", "a
 async fn assert_no_warning(fleet: &Fleet, recipes: Vec<Recipe>) {
     let admin = &fleet.admin;
     let count = recipes.len();
-    let files = recipes.into_iter().map(|recipe| (recipe.path(), recipe.text)).collect();
+    let files = recipes.into_iter().map(|recipe| (recipe.path(), recipe.text));
+    let files = files.chain(data_files()).collect();
     let proposal = review(&admin.db, &admin.source, admin.definitions.current(), files);
     let Proposal { review, current, proposed, .. } = proposal.await.unwrap();
     let problems = [review.errors, review.warnings].concat();

@@ -309,6 +309,7 @@ pub async fn set_intent(
             names: vec![fileserver.name.clone()],
             set: Labels::default(),
             remove: [ROLL_QUIESCED_LABEL.to_owned()].into(),
+            confirm: None,
             reason: request.reason.clone(),
             dry_run: request.dry_run,
         };

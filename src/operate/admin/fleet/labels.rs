@@ -1,5 +1,6 @@
 //! Operations that change the labels of fileservers and repositories.
 
+use super::label_effects::{self, Relabelling};
 use crate::change::{Change, changed, unchanged};
 use crate::content::recovery;
 use crate::content::strict_rules::{self, Proposed};
@@ -16,7 +17,6 @@ use trued_api_types::{ChangeResponse, LabelRequest};
 use trued_db::storage::records::outbox::without_majority;
 use trued_db::topology::fileservers;
 use trued_db::topology::labels::{self, LabelOwner, LabelTargets, LabelUpdate, Relabelled};
-use trued_goals::session::Assumption;
 use trued_model::humanize::{format_count, format_list, truncate};
 use trued_model::id::RepositoryId;
 use trued_model::labels::LabelChange;
@@ -73,20 +73,24 @@ async fn change(
         return Ok(unchanged(confirm(preview).await?));
     }
     let ids: Vec<_> = planned.iter().map(|object| object.id).collect();
-    let (targets, assumption) = match owner {
-        LabelOwner::Fileserver => {
-            let assumption = Assumption::FileserverLabels { ids: &ids, change: &edit };
-            (LabelTargets::Fileservers(objects.clone()), assumption)
-        }
-        LabelOwner::Repository => {
-            let permit = gate::permit_labels(admin, &operator, objects.clone(), &planned).await?;
-            let assumption = Assumption::RepositoryLabels { ids: &ids, change: &edit };
-            (LabelTargets::Repositories(permit), assumption)
-        }
+    let targets = match owner {
+        LabelOwner::Fileserver => LabelTargets::Fileservers(objects.clone()),
+        LabelOwner::Repository => LabelTargets::Repositories(
+            gate::permit_labels(admin, &operator, objects.clone(), &planned).await?,
+        ),
     };
-    let notice = strict_rules::notice(admin, Proposed::Change(assumption)).await?;
+    let relabelling = Relabelling { owner, ids: &ids, change: &edit };
+    let review = label_effects::review(admin, relabelling).await?;
+    let requirements = review.requirements().join("; ");
+    if !request.dry_run {
+        label_effects::check(&review, &operator, request.confirm)?;
+    }
+    let notice = strict_rules::notice(admin, Proposed::Change(relabelling.assumption())).await?;
     let ids: Vec<_> = ids.into_iter().map(RepositoryId).collect();
     let mut preview = preview + &notice;
+    if !requirements.is_empty() {
+        preview = format!("{preview}; {requirements}");
+    }
     if owner == LabelOwner::Repository {
         preview += recovery::notice(admin, &ids).await?;
     }

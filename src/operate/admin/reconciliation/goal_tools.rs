@@ -11,6 +11,7 @@ use trued_api_types::{
 };
 use trued_db::reconcile::goals;
 use trued_goals::lint;
+use trued_goals::session::GoalEvaluator;
 use trued_model::goal::GoalStatus;
 use trued_model::query::QueryResult;
 
@@ -18,15 +19,20 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Lists the views that queries may read.
 pub async fn views(admin: &Admin) -> Result<ViewList, AdminError> {
-    Ok(ViewList { views: admin.source.views().await? })
+    Ok(ViewList { views: with_data(admin).await?.views().await? })
 }
 
 /// Runs an operator's query on a connection of its own, so that no goal or push waits for one.
 pub async fn query(admin: &Admin, request: QueryRequest) -> Result<QueryResult, AdminError> {
+    let evaluator = with_data(admin).await?;
     let _slot = admin.review_slots.for_plan().await?;
     let path = Path::new(request.path.as_deref().unwrap_or("query"));
     let limit = request.limit.unwrap_or(DEFAULT_QUERY_ROWS);
-    Ok(admin.source.query(path, &request.query, limit, QUERY_TIMEOUT).await?)
+    Ok(evaluator.query(path, &request.query, limit, QUERY_TIMEOUT).await?)
+}
+
+async fn with_data(admin: &Admin) -> Result<GoalEvaluator, AdminError> {
+    Ok(admin.source.clone().with_data(fresh_definitions(admin).await?.data.clone()))
 }
 
 /// Returns the plan of a goal's query.

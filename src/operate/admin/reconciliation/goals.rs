@@ -135,21 +135,19 @@ pub async fn check(
 ) -> Result<CheckGoalResponse, AdminError> {
     // PostgreSQL evaluates constant expressions while it plans, so even a check can be costly.
     let _slot = admin.review_slots.for_plan().await?;
-    let path = Path::new(&request.path);
-    Ok(check_response(&admin.source, checked_goal(admin, path, &request.text).await?))
-}
-
-/// Checks a goal file. The inner result is the checked goal or the error in the file.
-pub async fn checked_goal(
-    admin: &Admin,
-    path: &Path,
-    text: &str,
-) -> Result<Result<CheckedGoal, String>, AdminError> {
-    let repairs = fresh_definitions(admin).await?.repairs.subjects();
-    match library::check(path, text, &admin.source, &repairs).await {
-        Ok(checked_goal) => Ok(Ok(checked_goal)),
-        Err(problem) if problem.is_definition_error => Ok(Err(problem.message)),
-        Err(problem) => Err(problem.into()),
+    let definitions = fresh_definitions(admin).await?;
+    let (mut data, errors) = trued_revisions::data_tables(&request.data);
+    if let Some(error) = errors.into_values().next() {
+        return Ok(check_response(&admin.source, Err(error)));
+    }
+    for (name, table) in &definitions.data {
+        data.entry(name.clone()).or_insert_with(|| Arc::clone(table));
+    }
+    let evaluator = admin.source.clone().with_data(data);
+    let repairs = definitions.repairs.subjects();
+    match library::check(Path::new(&request.path), &request.text, &evaluator, &repairs).await {
+        Err(problem) if !problem.is_definition_error => Err(problem.into()),
+        checked => Ok(check_response(&evaluator, checked.map_err(|problem| problem.message))),
     }
 }
 

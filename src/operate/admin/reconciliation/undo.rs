@@ -13,6 +13,8 @@ use trued_db::DatabaseError;
 use trued_db::reconcile::budgets::{self, DestructiveAction};
 use trued_db::storage::repositories;
 use trued_db::write_gate;
+use trued_goals::Goal;
+use trued_goals::file::GoalData;
 use trued_goals::overrides::effective_digest;
 use trued_model::audit::AuditAction;
 use trued_model::humanize::format_count;
@@ -121,10 +123,13 @@ fn assess(action: &DestructiveAction) -> Assessment {
     Assessment::Reversible(Reversal { repository, name: name.clone(), kind })
 }
 
-/// Returns the digest of the goal's version in force, if it starts repairs.
+/// Returns the digest of the goal's version in force, if it starts repairs. New data is not a new
+/// version: it is routine, and reverses nothing.
 fn repairing_version(definitions: &Definitions, name: &str) -> Option<String> {
     let goal = definitions.goals.get(name)?;
-    definitions.repair_of(goal).map(|_| effective_digest(goal))
+    definitions
+        .repair_of(goal)
+        .map(|_| effective_digest(&Goal { data: GoalData::default(), ..Goal::clone(goal) }))
 }
 
 /// Returns a suffix for the message of an apply: what is left to undo of the goals that it removes,

@@ -9,7 +9,7 @@ use crate::pagination::truncate_page;
 use crate::reconciliation::goal_status::find_pause;
 use crate::state::Admin;
 use std::sync::Arc;
-use trued_api_types::{SubjectGoalResult, SubjectQuery, SubjectReport};
+use trued_api_types::{HealthCode, SubjectGoalResult, SubjectQuery, SubjectReport};
 use trued_db::policy::{exceptions, storage_limits};
 use trued_db::reconcile::goals;
 use trued_db::report::events::{self, EventFilter};
@@ -22,6 +22,7 @@ use trued_model::exception::Exception;
 use trued_model::finding::Subject;
 use trued_model::fleet::{Fileserver, Repository};
 use trued_model::goal::{GoalState, GoalStatus};
+use trued_model::humanize::format_list;
 use trued_model::published::owner_of;
 use trued_revisions::Definitions;
 
@@ -113,6 +114,24 @@ pub async fn show(admin: &Admin, query: SubjectQuery) -> Result<SubjectReport, A
             _ => None,
         },
     })
+}
+
+/// Returns where to look for a name that `trued status` prints, but that is not a subject.
+fn explain_other_name(name: &str, fleet: &[Fileserver]) -> Option<String> {
+    if let Some(code) = HealthCode::parse_ignoring_case(name) {
+        return Some(format!(
+            "{code} is a health code: `trued status` names what it affects, and \
+             docs/runbook/{code}.md says what to do"
+        ));
+    }
+    let is_there =
+        |server: &&Fileserver| server.rack == name || server.zone.as_deref() == Some(name);
+    let members: Vec<_> = fleet.iter().filter(is_there).map(|server| &server.name).collect();
+    let first = members.first()?;
+    Some(format!(
+        "it is the rack or zone of {}; run `trued why {first}`, or `trued plan --lose {name}`",
+        format_list(&members, 5)
+    ))
 }
 
 /// Tells the findings that refuse growth now from those that are only reported.
@@ -310,7 +329,8 @@ async fn resolve(admin: &Admin, text: &str) -> Result<ResolvedSubject, AdminErro
         let repository = find_repository(admin, name).await?;
         return Ok(ResolvedSubject::Replica(repository, find_fileserver(admin, server).await?));
     }
-    if let Some(hint) = did_you_mean(text, all.iter().map(|server| server.name.as_str())) {
+    let near = || did_you_mean(text, all.iter().map(|server| server.name.as_str()));
+    if let Some(hint) = explain_other_name(text, &all).or_else(near) {
         let message = format!("{text:?} is neither a repository nor a fileserver");
         return Err(AdminError::not_found(message).hint(hint));
     }

@@ -110,6 +110,7 @@ impl Destination for AdminDestination {
             names: vec![name.to_owned()],
             set,
             remove: BTreeSet::new(),
+            confirm: None,
             reason: self.options.reason.clone(),
             dry_run: self.options.dry_run,
         };

@@ -17,6 +17,10 @@ use trued_runtime::memory::Reservation;
 /// Bytes of memory per byte of a buffered body, for the parsed copies that handlers make.
 const BODY_OVERHEAD: usize = 4;
 
+/// The routes whose body can have all files of a policy, including its data.
+const POLICY_ROUTES: [&str; 4] =
+    ["/api/v1/policy/restore", "/api/v1/plan", "/api/v1/revisions", "/api/v1/goals/check"];
+
 /// Buffers a non-binary body and rejects it if it contains NUL.
 pub(super) async fn buffer_and_validate(
     mut request: Request,
@@ -28,9 +32,8 @@ pub(super) async fn buffer_and_validate(
         "application/json" => escapes_nul,
         _ => encodes_nul,
     };
-    // A fleet description contains what many requests have sent.
-    let is_description = request.uri().path() == "/api/v1/policy/restore";
-    let limit = if is_description { MAX_DESCRIPTION_BYTES } else { MAX_BODY_BYTES };
+    let carries_policy = POLICY_ROUTES.contains(&request.uri().path());
+    let limit = if carries_policy { MAX_DESCRIPTION_BYTES } else { MAX_BODY_BYTES };
     DefaultBodyLimit::max(limit).apply(&mut request);
     let (parts, body) = request.into_parts();
     let body = read_body(body, limit, deadline, memory).await?;

@@ -42,7 +42,7 @@ pub struct GoalFile {
 impl GoalFile {
     /// The name becomes part of a path and of a response header.
     fn has_valid_name(&self) -> bool {
-        let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.');
+        let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
         self.file.bytes().all(is_plain)
             && stem(Path::new(&self.file)).is_some_and(|(name, _)| is_valid_name(name))
     }
@@ -59,7 +59,7 @@ impl GoalFile {
 }
 
 const INVALID_NAME: &str =
-    "invalid file name: expected NAME.sql, with lower-case letters, digits and - in NAME";
+    "invalid file name: expected NAME.sql, with lower-case letters, digits, - and _ in NAME";
 
 #[derive(Template)]
 #[template(path = "editor.html")]

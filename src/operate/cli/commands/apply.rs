@@ -19,6 +19,7 @@ use trued_api_types::{
     EvaluateGoalsRequest, GetConvergence, HistoryQuery, ListRevisions, PlanChange, PlanRequest,
     PlanResponse,
 };
+use trued_model::humanize::format_list;
 use trued_model::revision::{ChangeReview, DefinitionFiles, RiskKind};
 use trued_model::settings::value;
 
@@ -30,14 +31,15 @@ const RELEASE_DELAY: Duration = Duration::from_secs(5);
     "trued apply ./fleet --yes --wait --reason 'archive on hard disks'",
     "trued apply ./fleet --confirm 412 --reason 'expire scratch repositories'",
     "trued apply eu-stays-in-eu.sql --accept blocked",
+    "trued apply replicas-follow-plan.sql data/customers.csv",
     "trued apply --builtin",
 ]))]
 pub struct ApplyCommand {
-    /// A directory that replaces all of your files, or one file to add or replace.
+    /// A directory that replaces all of your files, or files to add or replace.
     #[arg(value_name = "DIR|FILE", required_unless_present = "builtin")]
-    pub path: Option<PathBuf>,
+    pub paths: Vec<PathBuf>,
     /// Remove all of your files, and use only the built-in policy.
-    #[arg(long, conflicts_with = "path")]
+    #[arg(long, conflicts_with = "paths")]
     pub builtin: bool,
     #[command(flatten)]
     pub args: ApplyArgs,
@@ -67,13 +69,15 @@ pub struct ApplyArgs {
 }
 
 pub async fn run(global: &GlobalArgs, command: ApplyCommand) -> anyhow::Result<Exit> {
-    let Some(path) = &command.path else {
+    let paths = &command.paths;
+    if paths.is_empty() {
         let source = ChangeSource::Files(DefinitionFiles::new());
         return plan_and_apply(global, source, "use only the built-ins".into(), command.args).await;
-    };
-    let source = plan::read_source(global, path).await?;
-    let fixtures = plan::read_fixtures(path, &source).await?;
-    let request = new_request(global, source, format!("apply {}", path.display())).await?;
+    }
+    let source = plan::read_source(global, paths).await?;
+    let fixtures = plan::read_fixtures(paths, &source).await?;
+    let names: Vec<_> = paths.iter().map(|path| path.display().to_string()).collect();
+    let request = new_request(global, source, format!("apply {}", format_list(&names, 3))).await?;
     submit(global, ApplyRequest { fixtures, ..request }, command.args).await
 }
 

@@ -98,6 +98,7 @@ pub enum FileserverSubcommand {
     #[command(after_help = examples(&[
         "trued fileserver evacuate fs-07 --watch --reason 'end of life'",
     ]))]
+    #[command(alias = "drain")]
     Evacuate(EvacuateArgs),
     /// Remove a fileserver from the fleet. Fails while it still stores replicas.
     #[command(after_help = examples(&["trued fileserver retire fs-07 --reason 'evacuated'"]))]

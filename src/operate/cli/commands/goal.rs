@@ -2,6 +2,7 @@
 
 mod approve;
 mod check;
+mod edit;
 mod evaluate;
 mod fixtures;
 mod inspect;
@@ -55,6 +56,16 @@ pub enum GoalSubcommand {
         name: String,
         #[command(flatten)]
         template: NewGoalArgs,
+    },
+    /// Open a goal, built in or not, in `$VISUAL` or `$EDITOR`, then show the plan and apply it.
+    ///
+    /// If the change is not applied, the command keeps the edited file and prints its path.
+    #[command(after_help = examples(&["trued goal edit disks-balance"]))]
+    Edit {
+        /// The goal.
+        name: String,
+        #[command(flatten)]
+        args: ApplyArgs,
     },
     /// Remove one of your goals in a new revision. A built-in goal of that name returns.
     ///
@@ -110,6 +121,7 @@ pub async fn run(global: &GlobalArgs, args: GoalCommand) -> anyhow::Result<Exit>
         GoalSubcommand::Show(args) => show::run(global, &args).await,
         GoalSubcommand::Check(args) => check::run(global, args).await,
         GoalSubcommand::New { name, template } => new::run(global, &name, &template).await,
+        GoalSubcommand::Edit { name, args } => edit::run(global, &name, args).await,
         GoalSubcommand::Remove { name, args } => {
             let reason = format!("remove {name}");
             plan_and_apply(global, ChangeSource::Remove(name), reason, args).await

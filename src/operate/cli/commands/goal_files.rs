@@ -8,8 +8,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tempfile::TempDir;
 use trued_goals::file::{is_valid_name, stem};
+use trued_goals::session::GoalEvaluator;
 use trued_goals::{builtin, library};
 use trued_model::humanize;
+use trued_model::revision::DefinitionFiles;
 use trued_planner::{Repair, RepairSet};
 
 /// Maximum number of goal names listed in a hint.
@@ -255,13 +257,30 @@ pub async fn read(file: &Path) -> anyhow::Result<String> {
     text.map_err(|error| CliError::new(Exit::Failed, error.to_string()).into())
 }
 
+/// Reads the files of `data/` beside a goal, or beside its directory `goals/`.
+pub fn data_files(goal: &Path) -> anyhow::Result<DefinitionFiles> {
+    let goal = std::path::absolute(goal)?;
+    let directory = goal.parent().unwrap_or(&goal);
+    let root = directory.parent().filter(|_| directory.ends_with("goals")).unwrap_or(directory);
+    Ok(trued_revisions::read_data(root)?)
+}
+
+/// Returns an evaluator that knows the goal's [`data_files`].
+pub fn with_data(evaluator: &GoalEvaluator, goal: &Path) -> anyhow::Result<GoalEvaluator> {
+    let (tables, errors) = trued_revisions::data_tables(&data_files(goal)?);
+    match errors.into_values().next() {
+        Some(error) => Err(CliError::new(Exit::Failed, error).into()),
+        None => Ok(evaluator.clone().with_data(tables)),
+    }
+}
+
 /// Validates the name of a new goal, which is also used for its files.
 pub fn validate_new_name(name: &str) -> Result<(), CliError> {
     if is_valid_name(name) {
         return Ok(());
     }
     Err(CliError::usage(format!(
-        "invalid goal name \"{name}\": use lower-case letters, digits and -, without a file \
+        "invalid goal name \"{name}\": use lower-case letters, digits, - and _, without a file \
          extension"
     )))
 }

@@ -20,6 +20,10 @@ pub struct LabelArgs {
     /// changed or none.
     #[arg(required = true, value_name = "NAME|LABEL")]
     pub rest: Vec<String>,
+    /// Confirm a change that makes a goal delete data or lose redundancy, with the number of
+    /// subjects that it affects. Requires an admin.
+    #[arg(long, value_name = "N")]
+    pub confirm: Option<u64>,
     #[command(flatten)]
     pub change: ChangeArgs,
 }
@@ -37,6 +41,7 @@ pub async fn run(
         names: std::iter::once(args.name).chain(more_names.iter().cloned()).collect(),
         set,
         remove,
+        confirm: args.confirm,
         reason: args.change.reason,
         dry_run: args.change.dry_run,
     };

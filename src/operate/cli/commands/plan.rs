@@ -28,11 +28,11 @@ use trued_model::storage_limit::REFUSES_GROWTH;
     "trued plan --evacuate fs-1 --add rack-4,capacity=4TiB,disk=hdd",
 ]))]
 pub struct PlanArgs {
-    /// A directory that replaces all of your files, or one file to add or replace.
+    /// A directory that replaces all of your files, or files to add or replace.
     #[arg(value_name = "DIR|FILE")]
-    pub path: Option<PathBuf>,
+    pub paths: Vec<PathBuf>,
     /// Plan a return to the files of this revision.
-    #[arg(long, value_name = "N", conflicts_with = "path")]
+    #[arg(long, value_name = "N", conflicts_with = "paths")]
     #[arg(value_parser = clap::value_parser!(i64).range(1..))]
     pub rollback: Option<i64>,
     /// Suppose that this fileserver, rack or zone is lost; may be repeated.
@@ -49,18 +49,19 @@ pub struct PlanArgs {
 
 pub async fn run(global: &GlobalArgs, args: PlanArgs) -> anyhow::Result<Exit> {
     let has_event = !(args.lose.is_empty() && args.evacuate.is_empty() && args.add.is_empty());
-    let source = match &args.path {
-        Some(path) => Some(read_source(global, path).await?),
-        None => args.rollback.map(ChangeSource::Revision),
+    let source = if args.paths.is_empty() {
+        args.rollback.map(ChangeSource::Revision)
+    } else {
+        Some(read_source(global, &args.paths).await?)
     };
     if source.is_none() && !has_event {
         let hint = "pass a directory or a goal file, --rollback, --lose, --evacuate or --add";
         return Err(CliError::usage("there is nothing to plan").hint(hint).into());
     }
 
-    let fixtures = match (&args.path, &source) {
-        (Some(path), Some(source)) => read_fixtures(path, source).await?,
-        _ => BTreeMap::new(),
+    let fixtures = match &source {
+        Some(source) => read_fixtures(&args.paths, source).await?,
+        None => BTreeMap::new(),
     };
     let scenario = Scenario { lose: args.lose, evacuate: args.evacuate, add: args.add };
     let client = ApiClient::new(global)?.with_long_timeout();
@@ -71,9 +72,14 @@ pub async fn run(global: &GlobalArgs, args: PlanArgs) -> anyhow::Result<Exit> {
     Ok(exit_code(&plan))
 }
 
-/// Reads a directory, a goal, a repair or `policy.toml`.
-pub(super) async fn read_source(global: &GlobalArgs, path: &Path) -> anyhow::Result<ChangeSource> {
-    if path.is_dir() {
+/// Reads one directory, or any number of files.
+pub(super) async fn read_source(
+    global: &GlobalArgs,
+    paths: &[PathBuf],
+) -> anyhow::Result<ChangeSource> {
+    if let [path] = paths
+        && path.is_dir()
+    {
         // An SQL file next to the database of `trued up` is not a goal.
         let files = if path.canonicalize().ok() == global.data.canonicalize().ok() {
             trued_revisions::read_subdirectories(path)?
@@ -83,7 +89,27 @@ pub(super) async fn read_source(global: &GlobalArgs, path: &Path) -> anyhow::Res
         return Ok(ChangeSource::Files(files));
     }
 
+    let mut files = DefinitionFiles::new();
+    for path in paths {
+        let (target, text) = read_one(path).await?;
+        if files.insert(target.clone(), text).is_some() {
+            return Err(CliError::usage(format!("two of the files would be {target}")).into());
+        }
+    }
+    Ok(ChangeSource::Edit(files))
+}
+
+/// Reads a goal, a repair, a data file or `policy.toml`. Returns its path and its text.
+async fn read_one(path: &Path) -> anyhow::Result<(String, String)> {
+    if path.is_dir() {
+        let problem =
+            format!("{} is a directory, which replaces all of your files", path.display());
+        return Err(CliError::usage(problem).hint("pass one directory, or only files").into());
+    }
     let name = path.file_name().unwrap_or_default().to_string_lossy();
+    if path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("csv")) {
+        return Ok((format!("data/{name}"), trued_revisions::read_file(path)?));
+    }
     let target = if name == POLICY_FILE {
         name.into_owned()
     } else if path.extension().is_some_and(|extension| extension == "toml") {
@@ -92,8 +118,7 @@ pub(super) async fn read_source(global: &GlobalArgs, path: &Path) -> anyhow::Res
         goal_files::validate_path(path)?;
         format!("goals/{name}")
     };
-    let text = read_text(path).await?;
-    Ok(ChangeSource::Edit(DefinitionFiles::from([(target, text)])))
+    Ok((target, read_text(path).await?))
 }
 
 /// Returns the goals whose files or values the change names.
@@ -107,17 +132,19 @@ pub(super) fn goal_names(source: &ChangeSource) -> Vec<&str> {
     of_goals.filter_map(|key| key.split(['/', '.']).nth(1)).collect()
 }
 
-/// Reads `tests/NAME.toml` beside each goal that was read from `path`.
+/// Reads `tests/NAME.toml` beside each goal that was read from `paths`.
 pub(super) async fn read_fixtures(
-    path: &Path,
+    paths: &[PathBuf],
     source: &ChangeSource,
 ) -> anyhow::Result<BTreeMap<String, String>> {
-    let root = path.parent().filter(|_| path.is_file()).unwrap_or(path);
+    let roots = paths.iter().map(|path| path.parent().filter(|_| path.is_file()).unwrap_or(path));
+    let directories = roots.flat_map(|root| ["goals/tests", "tests"].map(|tests| root.join(tests)));
+    let directories: Vec<_> = directories.collect();
     let mut fixtures = BTreeMap::new();
     for goal in goal_names(source) {
-        let files = ["goals/tests", "tests"].map(|tests| root.join(format!("{tests}/{goal}.toml")));
-        if let Some(file) = files.iter().find(|file| file.exists()) {
-            fixtures.insert(goal.to_owned(), read_text(file).await?);
+        let mut files = directories.iter().map(|tests| tests.join(format!("{goal}.toml")));
+        if let Some(file) = files.find(|file| file.exists()) {
+            fixtures.insert(goal.to_owned(), read_text(&file).await?);
         }
     }
     Ok(fixtures)

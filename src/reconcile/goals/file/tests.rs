@@ -126,15 +126,14 @@ const MISTAKES: &[(&str, &str, &str)] = &[
     ),
     ("0 */5 * * * *", "0 15 25 * * *", "hour (0-23)"),
     ("50 10%", "lots", "is not a count, a percentage such as 20%, both, or none"),
-    (
-        "-- kind: ",
-        "-- Every replica\n-- kind: ",
-        ":2:4: key kind would be ignored: the file must begin with its header",
-    ),
+    ("-- kind: ", "/* mode: observe */\n-- kind: ", ":1:1: key mode would be ignored in /* */"),
+    ("-- Prose", "/*\n * budget: 5\n */\n-- Prose", "in /* */: write `-- budget: 5`"),
+    ("-- kind: ", "-- A title\n-- mode observe\n-- kind: ", ":2:4: a header line is"),
+    ("-- kind: ", "-- A title\n-- knid: ", ":2:4: unknown key \"knid\""),
     (
         "-- kind: ",
         "Every replica\n-- kind: ",
-        ":2:4: key kind would be ignored: the file must begin with its header",
+        ":2:4: key kind would be ignored: header lines begin with `--`",
     ),
     (
         "-- param:      age",
@@ -202,6 +201,15 @@ fn rejects_truncated_file() {
         let error = parse(&VALID[..cut]).expect_err("a truncated file should be rejected");
         assert!(VALID[..cut].ends_with('\n') || error.contains(" (42"), "cut at {cut}: {error}");
     }
+}
+
+#[test]
+fn accepts_a_title_above_the_header() {
+    for title in ["\n", "-- Our rule\n", "-- ====\n-- Owner: SRE\n--\n\n", "/* Our\n rule */\n"] {
+        let goal = parse(&format!("{title}{VALID}")).unwrap();
+        assert_eq!((goal.mode, goal.sql), (GoalMode::Observe, parse(VALID).unwrap().sql));
+    }
+    assert_eq!(name_of(Path::new("my_goal.sql")).unwrap(), "my_goal");
 }
 
 #[test]
@@ -326,7 +334,8 @@ fn mistyped_key_is_never_read_as_prose() {
     for preamble in PREAMBLES {
         for key in ["repair", "repiar", "REPAIR"] {
             let text = format!("{preamble}\n-- {key}: scrub\nSELECT 1;");
-            assert!(parse(&text).is_err(), "{text}");
+            let is_read = |goal: Goal| key == "repair" && goal.repair.as_deref() == Some("scrub");
+            assert!(parse(&text).ok().is_none_or(is_read), "{text}");
         }
     }
 }

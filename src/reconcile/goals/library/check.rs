@@ -36,8 +36,9 @@ pub async fn check(
 ) -> Result<CheckedGoal, GoalError> {
     let engine = evaluator.engine();
     check_variant(path, engine)?;
-    let goal = Goal::parse(path, text, engine)?;
+    let goal = Goal::parse(path, text, engine)?.with_checked_data(&evaluator.data, engine)?;
     check_repair(&goal, repairs)?;
+    repairs::check_pending_work(&goal, repairs)?;
     lint::check_safety(&goal, engine)?;
 
     let columns = evaluator.checked_columns(&goal).await?;

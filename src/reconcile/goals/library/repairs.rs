@@ -2,6 +2,7 @@
 
 use trued_model::finding::DESIRED_REPLICAS;
 use trued_model::goal::SubjectKind;
+use trued_model::step::Step;
 
 use super::RepairSubjects;
 use crate::contract::Column;
@@ -28,6 +29,39 @@ pub(super) fn check_required_column(
     let at = goal.text.find("repair:").unwrap_or(0);
     let message = goal.format_error(at, sqlstate::message(&message, sqlstate::COLUMN, &hint));
     Err(GoalError::definition(message))
+}
+
+/// Rejects a goal whose repair only finishes work that is recorded elsewhere, unless the goal
+/// selects from that record. Its attempts would find nothing to do, and never close a finding.
+pub(super) fn check_pending_work(goal: &Goal, repairs: &RepairSubjects) -> Result<(), GoalError> {
+    let Some((repair, signature)) = goal.repair.as_ref().and_then(|it| repairs.get_key_value(it))
+    else {
+        return Ok(());
+    };
+    let (records, work): (&[&str], _) = match signature.step {
+        Step::PurgeUnreachable => (
+            &["pending_prunes", "prune_requests"],
+            "carries out the purges that `trued repo purge-unreachable` has requested",
+        ),
+        Step::BackUp => (
+            &["due_backups", "backup_due_since"],
+            "backs up repositories that have changed since their last backup",
+        ),
+        Step::RecoverPush => (&["pushes", "adoptions"], "finishes interrupted pushes"),
+        Step::PullMirror => (&["mirror_status", "mirrors", "mirror_lookups"], "updates mirrors"),
+        Step::VerifyBackup | Step::ExpireBackups => (
+            &["backup_details", "backup_chains", "expirable_backup_chains", "purged_backups"],
+            "acts on existing backups",
+        ),
+        _ => return Ok(()),
+    };
+    if records.iter().any(|name| goal.reads(name)) {
+        return Ok(());
+    }
+    let problem = format!("repair {repair} only {work}");
+    let hint = format!("select from {}, or use `repair: notify`", records[0]);
+    let message = sqlstate::message(&problem, sqlstate::HEADER, &hint);
+    Err(GoalError::definition(goal.format_error(goal.text.find("repair:").unwrap_or(0), message)))
 }
 
 /// Returns a hint that lists the repairs for a subject kind.

@@ -25,6 +25,7 @@ impl GoalEvaluator {
         timeout: Duration,
     ) -> Result<QueryResult, GoalError> {
         let goal = Goal { timeout, ..Goal::ad_hoc(path, text, self.engine())? };
+        let goal = goal.with_checked_data(&self.data, self.engine())?;
         let limit = limit.min(MAX_ROWS);
         let backend = postgres::BackendHandle::default();
         let query = async {
@@ -67,6 +68,12 @@ impl GoalEvaluator {
                 columns: columns.map(|column| column.column_name.clone()).collect(),
             });
         }
+        views.extend(self.data.values().map(|table| PublishedView {
+            name: table.name.clone(),
+            description: "A data file of your policy".to_owned(),
+            stable: true,
+            columns: table.column_names(),
+        }));
         views.sort_by(|a, b| b.stable.cmp(&a.stable).then_with(|| a.name.cmp(&b.name)));
         Ok(views)
     }

@@ -16,7 +16,7 @@ pub(super) fn bindings(goal: &Goal, now: Timestamp) -> Result<Vec<ParamValue>, G
     let value_of = |name: &String| match name.as_str() {
         "now" => Ok(ParamValue::Integer(now.as_millis())),
         "goal" => Ok(ParamValue::Text(goal.name.clone())),
-        _ => goal.params.get(name).cloned().ok_or_else(|| {
+        _ => goal.params.get(name).cloned().or_else(|| goal.data.page(name)).ok_or_else(|| {
             let message = format!("parameter :{name} has no value ({PARAMETER})");
             GoalError::definition(goal.format_error(goal.query.file_offset(0), message))
         }),

@@ -8,6 +8,7 @@ use sqlx::sqlite::SqliteConnectOptions;
 
 use super::postgres::{self, AddressProvider, LoginProvider};
 use super::{GoalError, sqlite};
+use crate::data::DataTables;
 use crate::{Goal, SqlEngine};
 
 /// Runs goal queries. Never shares a connection with the `db` crate.
@@ -15,6 +16,7 @@ use crate::{Goal, SqlEngine};
 pub struct GoalEvaluator {
     pub(super) database: GoalDatabase,
     pub(super) placement_rules: Arc<[Arc<Goal>]>,
+    pub(crate) data: DataTables,
     note: Option<String>,
 }
 
@@ -63,7 +65,8 @@ impl GoalEvaluator {
     /// Goals use the URL's role unless [`with_login`](Self::with_login) or [`Self::with_url`]
     /// changes it.
     pub fn new(url: &str) -> Result<Self, GoalError> {
-        Ok(Self { database: GoalDatabase::new(url)?, placement_rules: Arc::default(), note: None })
+        let database = GoalDatabase::new(url)?;
+        Ok(Self { database, placement_rules: Arc::default(), data: DataTables::new(), note: None })
     }
 
     /// Runs goals under a dedicated role. The URL's role is still used to terminate runaway
@@ -142,6 +145,12 @@ impl GoalEvaluator {
     /// Sets the placement rules that the moves of balance goals must respect.
     pub fn with_placement_rules(mut self, rules: Vec<Arc<Goal>>) -> Self {
         self.placement_rules = rules.into();
+        self
+    }
+
+    /// Sets the data tables for queries that are given as text. A [`Goal`] brings its own.
+    pub fn with_data(mut self, data: DataTables) -> Self {
+        self.data = data;
         self
     }
 

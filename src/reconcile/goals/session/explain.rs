@@ -5,8 +5,8 @@ use trued_model::published::is_published;
 
 use super::GoalError;
 use crate::Goal;
+use crate::data::TABLE_PREFIX;
 use crate::diagnostic::did_you_mean;
-use crate::sql::GoalQuery;
 
 /// An error that the database returned for a goal's query.
 pub struct EngineError {
@@ -65,13 +65,19 @@ impl<'a> Culprit<'a> {
     }
 
     /// Returns a hint such as `; did you mean "x"?`, or an empty string.
-    fn suggestion(&self, query: &GoalQuery, known: &[KnownColumn]) -> String {
+    fn suggestion(&self, goal: &Goal, known: &[KnownColumn]) -> String {
         let readable = known.iter().filter(|known| is_published(&known.table_name));
         match *self {
             Self::Column(name) => {
-                let in_query =
-                    readable.filter(|known| query.words.binary_search(&known.table_name).is_ok());
-                did_you_mean(unqualified(name), in_query.map(|known| known.column_name.as_str()))
+                let in_query = readable.filter(|known| goal.reads(&known.table_name));
+                let names = in_query.map(|known| known.column_name.as_str());
+                let near = did_you_mean(unqualified(name), names);
+                let data = goal.data.tables.iter();
+                data.fold(near, |hint, table| format!("{hint}; {}", table.describe_columns()))
+            }
+            Self::Table(name) if unqualified(name).starts_with(TABLE_PREFIX) => {
+                let file = &unqualified(name)[TABLE_PREFIX.len()..];
+                format!("; apply data/{file}.csv before the goal, or together with it")
             }
             Self::Table(name) => {
                 did_you_mean(unqualified(name), readable.map(|known| known.table_name.as_str()))
@@ -105,7 +111,7 @@ pub fn goal_error(goal: &Goal, error: &EngineError, known: &[KnownColumn]) -> Go
     });
     let code = error.code.as_ref().map(|code| format!(" ({code})")).unwrap_or_default();
     let hint = culprit
-        .map(|culprit| culprit.suggestion(query, known))
+        .map(|culprit| culprit.suggestion(goal, known))
         .filter(|suggestion| !suggestion.is_empty())
         .or_else(|| error.hint.as_ref().map(|hint| format!("; {hint}")))
         .unwrap_or_default();

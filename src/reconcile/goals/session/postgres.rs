@@ -323,7 +323,7 @@ fn type_of(value: &ParamValue) -> PgTypeInfo {
             <i64 as sqlx::Type<Postgres>>::type_info()
         }
         ParamValue::Fraction(_) => <f64 as sqlx::Type<Postgres>>::type_info(),
-        ParamValue::Text(_) => <str as sqlx::Type<Postgres>>::type_info(),
+        ParamValue::Text(_) | ParamValue::Rows(_) => <str as sqlx::Type<Postgres>>::type_info(),
     }
 }
 
@@ -520,6 +520,7 @@ fn add_argument(arguments: &mut PgArguments, value: &ParamValue) -> Result<(), s
         ParamValue::Integer(number) | ParamValue::Version(number) => arguments.add(*number),
         ParamValue::Fraction(number) => arguments.add(*number),
         ParamValue::Text(text) => arguments.add(text.as_str()),
+        ParamValue::Rows(json) => arguments.add(&**json),
     }
     .map_err(sqlx::Error::Encode)
 }

@@ -30,7 +30,7 @@ use super::{
     GoalError, MAX_TEXT_BYTES, POPULATION_QUERY, RowBatcher, RowSink, dynamic_sql,
     evaluate_in_steps, numbered_placeholder, placement, recheck_statement, recheck_values,
 };
-use crate::contract::{Cells, Column, ColumnType, canonical_name};
+use crate::contract::{Cells, Column, ColumnType, canonical_name, subject_columns};
 use crate::session::bindings::WrappedQuery;
 use crate::sql::GoalQuery;
 use crate::sqlstate;
@@ -410,6 +410,9 @@ pub async fn recheck(
         };
         let WrappedQuery { text, .. } = recheck_statement(goal, numbered_placeholder);
         check_sandbox(&mut session, goal, &text).await?;
+        if subjects.len() > 1 && !goal.data.tables.is_empty() {
+            return recheck_together(&mut session, goal, subjects, now).await;
+        }
         let mut found = Vec::with_capacity(subjects.len());
         for subject in subjects {
             let values = arguments(&recheck_values(goal, subject, now)?)?;
@@ -431,6 +434,39 @@ pub async fn recheck(
     }
 }
 
+/// Rechecks in one statement, because each would parse the goal's data tables again.
+async fn recheck_together(
+    session: &mut Session,
+    goal: &Goal,
+    subjects: &[Subject],
+    now: Timestamp,
+) -> Result<Vec<bool>, SessionError> {
+    let mut statement = Statement::written(goal, now)?;
+    let shared = statement.values.len();
+    let mut rows = Vec::new();
+    for (index, subject) in subjects.iter().enumerate() {
+        let first = statement.values.len() + 1;
+        statement.values.extend(recheck_values(goal, subject, now)?.drain(shared..));
+        let placeholders: Vec<_> =
+            (first..=statement.values.len()).map(numbered_placeholder).collect();
+        rows.push(format!("({index}, {})", placeholders.join(", ")));
+    }
+    let columns = subject_columns(goal.subject).join(", ");
+    let rows = rows.join(", ");
+    let statement = statement.wrap(
+        &format!(
+            r"WITH asked (position, {columns}) AS (VALUES {rows})
+              SELECT position
+                FROM asked
+               WHERE ({columns}) IN (SELECT {columns} FROM"
+        ),
+        &format!("WHERE ({columns}) IN (SELECT {columns} FROM asked))"),
+    );
+    let table = session.read(goal, &statement, subjects.len()).await?;
+    let found: Vec<_> = table.rows().filter_map(|row| row.integer("position")).collect();
+    Ok((0..).zip(subjects).map(|(position, _)| found.contains(&position)).collect())
+}
+
 fn arguments(values: &[ParamValue]) -> Result<SqliteArguments, sqlx::Error> {
     use sqlx::Arguments as _;
     let mut arguments = SqliteArguments::default();
@@ -439,6 +475,7 @@ fn arguments(values: &[ParamValue]) -> Result<SqliteArguments, sqlx::Error> {
             ParamValue::Integer(number) | ParamValue::Version(number) => arguments.add(*number),
             ParamValue::Fraction(number) => arguments.add(*number),
             ParamValue::Text(text) => arguments.add(text.as_str()),
+            ParamValue::Rows(json) => arguments.add(Arc::clone(json)),
         }
         .map_err(sqlx::Error::Encode)?;
     }

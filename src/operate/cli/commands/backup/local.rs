@@ -105,6 +105,7 @@ impl Destination for ApiDestination<'_> {
             names: vec![name.to_owned()],
             set: labels,
             remove: BTreeSet::new(),
+            confirm: None,
             reason: self.options.reason.clone(),
             dry_run: self.options.dry_run,
         };

@@ -363,6 +363,7 @@ impl Roll {
             names,
             set: Labels::default(),
             remove: BTreeSet::new(),
+            confirm: None,
             reason: Some(self.reason.clone()),
             dry_run: false,
         }

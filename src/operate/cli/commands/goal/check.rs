@@ -12,8 +12,8 @@ use std::path::{Path, PathBuf};
 use trued_admin::reconciliation::goals::check_response;
 use trued_api_types::{CheckGoal, CheckGoalRequest, CheckGoalResponse};
 use trued_goals::builtin::FILES;
-use trued_goals::library;
 use trued_goals::lint::RULES;
+use trued_goals::{data, library};
 use trued_model::goal_check::LintWarning;
 use trued_server::{database, goal_evaluator};
 
@@ -114,7 +114,14 @@ async fn check_goals(
         let checked = if let Some(url) = &database_url {
             check_on_database(global, url, file, &text).await?
         } else {
-            let request = CheckGoalRequest { path: file.display().to_string(), text };
+            let mut data = goal_files::data_files(file)?;
+            // A check of all goals would otherwise send every file with each.
+            let lower = text.to_lowercase();
+            data.retain(|path, _| {
+                let table = path.strip_prefix("data/").and_then(data::table_name);
+                table.is_some_and(|table| lower.contains(&table))
+            });
+            let request = CheckGoalRequest { path: file.display().to_string(), text, data };
             ApiClient::new(global)?.with_long_timeout().call_with(CheckGoal, &request).await?
         };
         if goal_files::is_superseded(file, &checked.engine) {
@@ -198,7 +205,7 @@ async fn check_on_database(
 ) -> anyhow::Result<CheckGoalResponse> {
     let config = settings::load(global, &[])?;
     let db = database::open_existing(url).await?;
-    let evaluator = goal_evaluator::build(&config, &db).await?;
+    let evaluator = goal_files::with_data(&goal_evaluator::build(&config, &db).await?, file)?;
     let repair_subjects = goal_files::repair_subjects(global)?;
 
     let result = match library::check(file, text, &evaluator, &repair_subjects).await {

@@ -130,7 +130,8 @@ async fn run_fixtures(
         };
 
         let text = goal_files::read(path).await?;
-        let goal = match library::check(path, &text, &evaluator, &repairs).await {
+        let with_data = goal_files::with_data(&evaluator, path)?;
+        let goal = match library::check(path, &text, &with_data, &repairs).await {
             Ok(checked) => checked.goal,
             Err(problem) => {
                 outcomes.push(outcome(None, Some(problem.message)));

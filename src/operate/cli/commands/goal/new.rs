@@ -52,8 +52,8 @@ pub async fn run(global: &GlobalArgs, name: &str, args: &NewGoalArgs) -> anyhow:
     let goal_files::NewGoalPaths { file, fixture } =
         goal_files::paths_for_new_goal(&goal_files::editable_directory(global), name)?;
 
-    let request =
-        CheckGoalRequest { path: file.display().to_string(), text: template.goal.clone() };
+    let path = file.display().to_string();
+    let request = CheckGoalRequest { path, text: template.goal.clone(), data: [].into() };
     let client = ApiClient::new(global)?.with_long_timeout();
     let checked = client.call_with(CheckGoal, &request).await?;
     check::print_diagnostics(&checked);

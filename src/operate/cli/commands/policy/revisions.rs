@@ -110,7 +110,8 @@ fn write_missing(directory: &Path, files: DefinitionFiles) -> anyhow::Result<usi
     for (path, text) in files {
         let target = directory.join(&path);
         match std::fs::read(&target) {
-            Ok(existing) if existing == text.as_bytes() => {}
+            Ok(_) if trued_revisions::read_file(&target).is_ok_and(|existing| existing == text) => {
+            }
             Ok(_) => {
                 let message =
                     format!("{} has other content; nothing was written", target.display());

@@ -8,8 +8,10 @@ use trued_model::labels::LabelChange;
 use trued_model::published;
 
 use super::new_repository::{bind, schema};
+use crate::contract::subject_columns;
 use crate::session::GoalError;
 use crate::session::statement::{Statement, id_list};
+use crate::value::ParamValue;
 use crate::{Goal, SqlEngine};
 
 /// Relations that are replaced, or that contain neither zones nor names of repositories.
@@ -55,6 +57,37 @@ impl Assumption<'_> {
         }
     }
 
+    /// Returns a goal for the rows of the relabelled subjects: as they are, or else as they would
+    /// be. Returns `None` unless this is a change of labels.
+    pub fn relabelled_rows(self, goal: &Goal, is_made: bool, engine: SqlEngine) -> Option<Goal> {
+        let (owner, ids, change) = match self {
+            Self::FileserverLabels { ids, change } => ("fileserver", ids, change),
+            Self::RepositoryLabels { ids, change } => ("repository", ids, change),
+            Self::Zone { .. } | Self::Name { .. } => return None,
+        };
+        let mut narrowed = Goal { batch: None, ..goal.clone() };
+        let mut prefix = "SELECT * FROM (".to_owned();
+        if is_made {
+            let bind = |text: &str| {
+                let number = narrowed.query.names.len() + 1;
+                let name = format!("label {number}");
+                narrowed.params.insert(name.clone(), ParamValue::Text(text.to_owned()));
+                narrowed.query.names.push(name);
+                format!("CAST(${number} AS TEXT)")
+            };
+            let rows = labels(bind, schema(engine), owner, ids, change);
+            prefix = format!("WITH {owner}_labels AS NOT MATERIALIZED ({rows}) {prefix}");
+        }
+        let column = format!("{owner}_id");
+        let filter = if subject_columns(goal.subject).contains(&column.as_str()) {
+            format!("WHERE {column} IN ({})", id_list(ids.iter().copied()))
+        } else {
+            String::new()
+        };
+        narrowed.query.surround(&prefix, &format!("\n) AS g {filter}"));
+        Some(narrowed)
+    }
+
     /// Returns the rule's query over the possible placements that pass `filter`.
     pub(super) fn statement(
         self,
@@ -70,10 +103,12 @@ impl Assumption<'_> {
         let mut zone_column = "zone".to_owned();
         let (table, rows) = match self {
             Self::FileserverLabels { ids, change } => {
-                ("fileserver_labels", labels(&mut statement, schema, "fileserver", ids, change))
+                let bind = |text: &str| bind(&mut statement, text);
+                ("fileserver_labels", labels(bind, schema, "fileserver", ids, change))
             }
             Self::RepositoryLabels { ids, change } => {
-                ("repository_labels", labels(&mut statement, schema, "repository", ids, change))
+                let bind = |text: &str| bind(&mut statement, text);
+                ("repository_labels", labels(bind, schema, "repository", ids, change))
             }
             Self::Zone { racks, zone } => {
                 check_is_predictable(rule)?;
@@ -120,13 +155,15 @@ fn check_is_predictable(rule: &Goal) -> Result<(), GoalError> {
 
 /// Returns the query for all labels of one kind of `owner` after the change.
 fn labels(
-    statement: &mut Statement,
+    mut bind: impl FnMut(&str) -> String,
     schema: &str,
     owner: &str,
     ids: &[i64],
     change: &LabelChange,
 ) -> String {
-    let keys = bind_list(statement, change.remove.iter().chain(change.set.0.keys()));
+    let keys: Vec<_> =
+        change.remove.iter().chain(change.set.0.keys()).map(|key| bind(key)).collect();
+    let keys = keys.join(", ");
     let mut rows = format!(
         r"SELECT {owner}_id, key, value
             FROM {schema}{owner}_labels
@@ -136,7 +173,7 @@ fn labels(
     let owners: Vec<_> = ids.iter().map(|id| format!("(CAST({id} AS BIGINT))")).collect();
     let owners = owners.join(", ");
     for (key, value) in &change.set.0 {
-        let label = bind_list(statement, [key, value].into_iter());
+        let label = format!("{}, {}", bind(key), bind(value));
         let _ = write!(rows, " UNION ALL SELECT column1, {label} FROM (VALUES {owners}) AS owners");
     }
     rows
