@@ -207,7 +207,8 @@ fn status_counts_workers_and_backups_and_names_forks() {
     pull();
     fleet.run_ok(&["backup", "now", "site"]);
     let wait_for_backup = |name| {
-        wait_until("the secret is backed up", secs(60), || {
+        // A backup may preempt the trial restore, which then rests for a minute.
+        wait_until("the secret is backed up", secs(150), || {
             let shown = fleet.json(&["repo", "show", name]);
             // An earlier backup may have the repository before its first pull.
             let is_current = shown["backup"]["version"] == shown["version"];
