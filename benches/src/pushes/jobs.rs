@@ -27,6 +27,7 @@ use crate::ms;
 const NAME: &str = "team/site";
 /// Samples of a job that takes milliseconds.
 const SMALL_SAMPLES: u32 = 40;
+const PUSH_SAMPLES: u32 = 5;
 const PUSHED_FILES: u32 = 2_000;
 const PUSHED_REFS: u32 = 1_000;
 const JSON: &str = "application/json";
@@ -55,6 +56,16 @@ impl JobCost {
 struct Cost {
     time: Duration,
     cpu: Duration,
+}
+
+impl Cost {
+    fn mean(samples: &[Self]) -> Self {
+        let count = u32::try_from(samples.len()).unwrap_or(u32::MAX);
+        Self {
+            time: samples.iter().map(|cost| cost.time).sum::<Duration>() / count,
+            cpu: samples.iter().map(|cost| cost.cpu).sum::<Duration>() / count,
+        }
+    }
 }
 
 struct Jobs {
@@ -99,20 +110,16 @@ impl Jobs {
         let (first, stock_first) = self.push([&url, &stock_url], &everything).await?;
         self.record("first push", "git receive-pack", first, stock_first);
 
-        let mut commands = commit("many-files", 0, "");
-        for number in 0..PUSHED_FILES {
-            let text = format!("line of file {number}\n").repeat(200);
-            writeln!(
-                commands,
-                "M 100644 inline {}/{number}\ndata {}\n{text}",
-                number % 50,
-                text.len()
-            )?;
+        let mut costs = Vec::new();
+        for sample in 0..PUSH_SAMPLES {
+            let branch = format!("many-files-{sample}");
+            fast_import(&self.source, many_files(&branch)?)?;
+            costs.push(self.push([&url, &stock_url], &[&branch]).await?);
+            stdout_of(git(&self.source).args(["branch", "-qD", &branch]))?;
         }
-        fast_import(&self.source, commands)?;
-        let (many, stock_many) = self.push([&url, &stock_url], &["many-files"]).await?;
-        self.record("push of 2,000 files", "git receive-pack", many, stock_many);
-        stdout_of(git(&self.source).args(["update-ref", "-d", "refs/heads/many-files"]))?;
+        let (many, stock_many): (Vec<_>, Vec<_>) = costs.into_iter().unzip();
+        let stock_many = Cost::mean(&stock_many);
+        self.record("push of 2,000 files", "git receive-pack", Cost::mean(&many), stock_many);
 
         let tags: Vec<_> =
             (0..PUSHED_REFS).map(|tag| format!("HEAD:refs/tags/many/{tag}")).collect();
@@ -215,12 +222,8 @@ impl Jobs {
 
     /// Runs git in the source. Spaces separate the `arguments`.
     fn local(&self, samples: u32, arguments: &str) -> anyhow::Result<Cost> {
-        let mut total = Cost { time: Duration::ZERO, cpu: Duration::ZERO };
-        for _ in 0..samples {
-            let cost = run_timed(git(&self.source).args(arguments.split(' ')))?;
-            total = Cost { time: total.time + cost.time, cpu: total.cpu + cost.cpu };
-        }
-        Ok(Cost { time: total.time / samples, cpu: total.cpu / samples })
+        let run = |_| run_timed(git(&self.source).args(arguments.split(' ')));
+        Ok(Cost::mean(&(0..samples).map(run).collect::<Result<Vec<_>, _>>()?))
     }
 
     fn record(&mut self, name: &str, baseline: &str, cost: Cost, stock: Cost) {
@@ -234,6 +237,17 @@ impl Jobs {
             stock_cpu_ms: ms(stock.cpu),
         });
     }
+}
+
+/// Returns the input of `git fast-import` for a new `branch` whose files no other branch has.
+fn many_files(branch: &str) -> anyhow::Result<String> {
+    let mut commands = commit(branch, 0, "");
+    for number in 0..PUSHED_FILES {
+        let text = format!("{branch} file {number}\n").repeat(200);
+        let path = format!("{}/{number}", number % 50);
+        writeln!(commands, "M 100644 inline {path}\ndata {}\n{text}", text.len())?;
+    }
+    Ok(commands)
 }
 
 fn run_timed(command: &mut Command) -> anyhow::Result<Cost> {

@@ -48,14 +48,18 @@ impl IndexRelay {
     }
 
     /// Awaits `upload`, which sends the pack to `target` with this part's [role](Self::role).
+    /// The followers check the pack themselves unless the lead's result `is_complete`.
     pub(crate) async fn run<T>(
         self,
         agents: &AgentClient,
         target: UploadTarget,
         upload: impl Future<Output = Result<T, CallError>>,
+        is_complete: impl FnOnce(&T) -> bool,
     ) -> Result<T, CallError> {
         match self {
-            Self::Lead(lead) => upload.await.inspect(|_| drop(lead.send_replace(Some(target)))),
+            Self::Lead(lead) => upload.await.inspect(|result| {
+ lead.send_replace(is_complete(result).then_some(target));
+}),
             Self::Follower(lead) => tokio::select! {
                 biased;
                 result = upload => result,

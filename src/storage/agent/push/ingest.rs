@@ -85,7 +85,7 @@ pub async fn ingest(
     let pack = start.bytes.as_slice().chain(rest);
     let directory = store.layout.ingest(id, name);
     let offer = (role == IndexRole::Follower).then(|| store.index_inbox.expect(id, name));
-    staged.receive_pack(store, request, directory, pack, offer, work).await?;
+    let role = staged.receive_pack(store, request, directory, pack, offer, work).await?;
 
     work.report_bytes("checking connectivity", staged.bytes, ByteSize::ZERO);
     let rejected =
@@ -97,7 +97,11 @@ pub async fn ingest(
         staged.discard().await?;
     }
     let ancestry = ancestry::check(store, &staged, &request.moves, &[], work).await;
-    let lfs_pointers = find_lfs_pointers(store, id, &staged, request).await.unwrap_or_default();
+    let lfs_pointers = match role {
+        IndexRole::Lead => find_lfs_pointers(store, id, &staged, request).await.unwrap_or_default(),
+        // The router has the lead's result before it relays the index.
+        IndexRole::Follower => Vec::new(),
+    };
     let sizes = staged.measure().await?;
     let result = IngestResult {
         bytes: staged.bytes,

@@ -27,6 +27,7 @@ use trued_model::storage_limit;
 use trued_model::wire::push::{
     IngestLimits, IngestRequest, IngestSizes, RefCommand, RejectedCommand, repository_full_message,
 };
+use trued_model::wire::query::IndexRole;
 use trued_model::wire::{RpcError, RpcErrorCode};
 
 const RECEIVE_BUFFER_SIZE: usize = 128 * 1024;
@@ -147,7 +148,8 @@ impl StagedObjects {
         Ok(IngestSizes { replica: self.replica_size, staged, scarce_space })
     }
 
-    /// Stages the pack in `directory`, with the index of an `offer` or of git.
+    /// Stages the pack in `directory`, with the index of an `offer` or of git. Returns the role
+    /// that this replica had in the end.
     pub(super) async fn receive_pack(
         &mut self,
         store: &ReplicaStore,
@@ -156,13 +158,13 @@ impl StagedObjects {
         mut pack: impl AsyncRead + Send + Unpin,
         offer: Option<ExpectedOffer>,
         work: &OperationContext,
-    ) -> Result<(), RpcError> {
+    ) -> Result<IndexRole, RpcError> {
         let header = tokio::select! {
             biased;
             () = work.cancel.cancelled() => return Err(errors::cancelled()),
             header = read_pack_header(&mut pack) => header?,
         };
-        let Some(header) = header else { return Ok(()) };
+        let Some(header) = header else { return Ok(IndexRole::Lead) };
         self.object_count = header.objects;
 
         let packs = directory.join("pack");
@@ -177,7 +179,8 @@ impl StagedObjects {
         .await?;
 
         let Some(offer) = offer.filter(|_| header.objects > 0) else {
-            return self.index_pack(store, request, header, &mut pack, work).await;
+            self.index_pack(store, request, header, &mut pack, work).await?;
+            return Ok(IndexRole::Lead);
         };
         let format = self.format;
         let adopt = async {
@@ -186,11 +189,12 @@ impl StagedObjects {
             Spool::fill(packs, upload, admit).await?.adopt(offer, format, &store.space).await
         };
         let unindexed = work.cancel.run_until_cancelled(Box::pin(adopt)).await;
-        if let Some(mut pack) = unindexed.ok_or_else(errors::cancelled)?? {
-            self.bytes = ByteSize::ZERO;
-            self.index_pack(store, request, header, &mut pack, work).await?;
-        }
-        Ok(())
+        let Some(mut pack) = unindexed.ok_or_else(errors::cancelled)?? else {
+            return Ok(IndexRole::Follower);
+        };
+        self.bytes = ByteSize::ZERO;
+        self.index_pack(store, request, header, &mut pack, work).await?;
+        Ok(IndexRole::Lead)
     }
 
     /// Streams the pack into git, which checks it and writes it with its index.

@@ -12,9 +12,11 @@ use bytes::Bytes;
 use futures::{FutureExt as _, Stream, StreamExt as _};
 use reqwest::{Method, Response, StatusCode};
 use std::collections::HashSet;
+use std::fs::File;
+use std::io::{self, IoSlice, Write as _};
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
-use tokio::io::AsyncWriteExt as _;
 use tokio_util::sync::CancellationToken;
 use trued_git::GitCommand;
 use trued_git::refs::RefSnapshot;
@@ -40,7 +42,7 @@ const MAX_ATTEMPTS: u32 = 4;
 /// Maximum attempts per file, including those that make progress.
 const MAX_TOTAL_ATTEMPTS: u32 = 100;
 /// A download is written once so much has arrived, or so long after the first unwritten byte.
-const BATCH_BYTES: usize = 256 << 10;
+const BATCH_BYTES: usize = 512 << 10;
 const BATCH_DELAY: Duration = Duration::from_millis(10);
 /// Maximum number of files in a manifest.
 const MAX_FILES: usize = 5_000_000;
@@ -193,19 +195,20 @@ impl<'a> PeerClient<'a> {
     ) -> Result<(), RpcError> {
         let path = destination.join(&file.path);
         let parent = path.parent().unwrap_or(destination);
-        let write_error = |error: std::io::Error| disk::io_error("cannot write", &path, &error);
+        let write_error = |error: io::Error| disk::io_error("cannot write", &path, &error);
         tokio::fs::create_dir_all(parent).await.map_err(write_error)?;
         let opened = tokio::fs::OpenOptions::new().create(true).append(true).open(&path).await;
-        let mut output = opened.map_err(write_error)?;
+        let output = opened.map_err(write_error)?;
 
         let size = file.bytes.as_u64();
         let mut offset = output.metadata().await.map_err(write_error)?.len();
+        let output = Arc::new(output.into_std().await);
         let mut stalled_attempts = 0;
         let mut total_attempts = 0;
         while offset != size {
             let before = offset;
             total_attempts += 1;
-            let reason = self.try_download(id, file, &mut output, &mut offset, &on_chunk).await?;
+            let reason = self.try_download(id, file, &output, &mut offset, &on_chunk).await?;
             if offset == size {
                 break;
             }
@@ -222,8 +225,7 @@ impl<'a> PeerClient<'a> {
             }
             self.backoff(stalled_attempts).await?;
         }
-
-        output.flush().await.map_err(write_error)
+        Ok(())
     }
 
     /// Makes one download attempt from the current offset. Returns a description of how the stream
@@ -232,7 +234,7 @@ impl<'a> PeerClient<'a> {
         &self,
         id: RepositoryId,
         file: &ManifestFile,
-        output: &mut tokio::fs::File,
+        output: &Arc<File>,
         offset: &mut u64,
         on_chunk: &impl Fn(usize) -> F,
     ) -> Result<String, RpcError> {
@@ -251,27 +253,28 @@ impl<'a> PeerClient<'a> {
         }
         let size = file.bytes.as_u64();
         let mut stream = response.bytes_stream();
-        let mut batch = Vec::new();
+        let mut next = self.with_idle_timeout(Batch::read(&mut stream)).await?;
         loop {
-            let Some(end) = self.with_idle_timeout(read_batch(&mut stream, &mut batch)).await?
-            else {
+            let Some(Batch { chunks, len, end }) = next else {
                 return Ok("the download timed out".to_owned());
             };
-            *offset += batch.len() as u64;
+            *offset += len as u64;
             if *offset > size {
                 return Ok("the file exceeded its listed size".to_owned());
             }
-            if !batch.is_empty() {
-                let write_error =
-                    |error| disk::io_error("cannot write", Path::new(&file.path), &error);
-                output.write_all(&batch).await.map_err(write_error)?;
-                // Flush before reporting progress, so that a later attempt can resume from here.
-                output.flush().await.map_err(write_error)?;
-                on_chunk(batch.len()).await;
-            }
+            let output = Arc::clone(output);
+            let write = async {
+                disk::blocking(move || Ok(write_chunks(&output, &chunks))).await?.map_err(
+                    |error| disk::io_error("cannot write", Path::new(&file.path), &error),
+                )?;
+                // Progress follows the write, so that a later attempt can resume from here.
+                on_chunk(len).await;
+                Ok::<_, RpcError>(())
+            };
             if let Some(reason) = end {
-                return Ok(reason);
+                return write.await.map(|()| reason);
             }
+            ((), next) = tokio::try_join!(write, self.with_idle_timeout(Batch::read(&mut stream)))?;
         }
     }
 
@@ -410,28 +413,52 @@ impl From<RpcError> for RequestFailure {
     }
 }
 
-/// Replaces `batch` with the next bytes of a download, and describes its end if that follows them.
-/// TLS delivers 16 KiB at a time, and each write costs two changes of thread.
-async fn read_batch(
-    stream: &mut (impl Stream<Item = reqwest::Result<Bytes>> + Unpin),
-    batch: &mut Vec<u8>,
-) -> Option<String> {
-    batch.clear();
-    let mut next = stream.next().await;
-    let mut delay = std::pin::pin!(tokio::time::sleep(BATCH_DELAY));
-    loop {
-        match next {
-            None => return Some("the download ended".to_owned()),
-            Some(Err(error)) => return Some(error_chain(&error)),
-            Some(Ok(chunk)) => batch.extend_from_slice(&chunk),
+/// The next bytes of a download. TLS delivers 16 KiB at a time, and each write costs two changes of
+/// thread.
+#[derive(Default)]
+struct Batch {
+    chunks: Vec<Bytes>,
+    len: usize,
+    /// Describes the end of the download, if that follows the chunks.
+    end: Option<String>,
+}
+
+impl Batch {
+    async fn read(stream: &mut (impl Stream<Item = reqwest::Result<Bytes>> + Unpin)) -> Self {
+        let mut batch = Self::default();
+        let mut next = stream.next().await;
+        let mut delay = std::pin::pin!(tokio::time::sleep(BATCH_DELAY));
+        loop {
+            match next {
+                None => batch.end = Some("the download ended".to_owned()),
+                Some(Err(error)) => batch.end = Some(error_chain(&error)),
+                Some(Ok(chunk)) => {
+                    batch.len += chunk.len();
+                    batch.chunks.push(chunk);
+                }
+            }
+            if batch.end.is_some() || batch.len >= BATCH_BYTES {
+                return batch;
+            }
+            next = tokio::select! {
+                biased;
+                next = stream.next() => next,
+                () = &mut delay => return batch,
+            };
         }
-        if batch.len() >= BATCH_BYTES {
-            return None;
-        }
-        next = tokio::select! {
-            biased;
-            next = stream.next() => next,
-            () = &mut delay => return None,
-        };
     }
+}
+
+/// Joining the chunks first would cost more than decrypting them. Blocks.
+fn write_chunks(mut file: &File, chunks: &[Bytes]) -> io::Result<()> {
+    let mut slices: Vec<_> = chunks.iter().map(|chunk| IoSlice::new(chunk)).collect();
+    let mut rest = slices.as_mut_slice();
+    IoSlice::advance_slices(&mut rest, 0);
+    while !rest.is_empty() {
+        match file.write_vectored(rest)? {
+            0 => return Err(io::ErrorKind::WriteZero.into()),
+            written => IoSlice::advance_slices(&mut rest, written),
+        }
+    }
+    Ok(())
 }

@@ -66,7 +66,7 @@ impl FileChecksums {
         let known = self.0.lock().get(&reader.identity).copied();
         if let Some(known) = known {
             reader = reader.read_all(None, pace).await?;
-            if reader.crc.sum() == known {
+            if reader.crc_sum() == Some(known) {
                 return Ok(true);
             }
         }
@@ -74,8 +74,8 @@ impl FileChecksums {
         // Only the hash condemns a file, because a new file may have the identity of a deleted one.
         let mut reader = reader.read_all(Some(D::new()), pace).await?;
         let matches = reader.finish_hash();
-        if matches {
-            self.0.lock().insert(reader.identity, reader.crc.sum());
+        if let Some(crc) = reader.crc_sum().filter(|_| matches) {
+            self.0.lock().insert(reader.identity, crc);
         }
         Ok(matches)
     }
@@ -104,7 +104,8 @@ struct FileReader<D> {
     /// Bytes before the trailer.
     length: usize,
     trailer: Vec<u8>,
-    crc: Crc,
+    /// Absent for a file that is read once.
+    crc: Option<Crc>,
     hasher: Option<D>,
 }
 
@@ -127,7 +128,7 @@ impl<D: Digest + Send + 'static> FileReader<D> {
             identity: FileIdentity::from(&metadata),
             length: usize::try_from(length).map_err(io::Error::other)?,
             trailer,
-            crc: Crc::new(),
+            crc: None,
             hasher: None,
         }))
     }
@@ -161,15 +162,21 @@ impl<D: Digest + Send + 'static> FileReader<D> {
         pace: &Pace,
     ) -> io::Result<Box<Self>> {
         self.hasher = hasher;
-        self.crc.reset();
+        self.crc = Some(Crc::new());
         for start in (0..self.length).step_by(STEP_SIZE) {
             let end = self.length.min(start + STEP_SIZE);
             pace.pause().await;
             let step = blocking::run(move || self.read(start, end).map(|()| self));
             self = step.await.map_err(io::Error::other)??;
         }
-        self.crc.update(&self.trailer);
+        if let Some(crc) = &mut self.crc {
+            crc.update(&self.trailer);
+        }
         Ok(self)
+    }
+
+    fn crc_sum(&self) -> Option<u32> {
+        self.crc.as_ref().map(Crc::sum)
     }
 
     /// Blocks.
@@ -190,7 +197,9 @@ impl<D: Digest + Send + 'static> FileReader<D> {
         for offset in (start..end).step_by(BLOCK_SIZE) {
             let block = &mut buffer[..BLOCK_SIZE.min(end - offset)];
             self.file.read_exact_at(block, offset as u64)?;
-            self.crc.update(block);
+            if let Some(crc) = &mut self.crc {
+                crc.update(block);
+            }
             if let Some(hasher) = &mut self.hasher {
                 hasher.update(block);
             }

@@ -21,9 +21,8 @@ pub(crate) async fn missing(
         return Ok(Vec::new());
     }
     let max_output = oids.iter().map(|oid| oid.len() + BATCH_CHECK_SUFFIX_LEN).sum();
-    let output = context
-        .output(&["cat-file", "--batch-check=%(objectname)"], lines(oids).as_bytes(), max_output)
-        .await?;
+    let arguments = ["cat-file", "--batch-check=%(objectname)", "--buffer"];
+    let output = context.output(&arguments, lines(oids).as_bytes(), max_output).await?;
     if !output.ok() {
         return Err(exit_error(RpcErrorCode::Corrupt, &output));
     }

@@ -482,7 +482,8 @@ async fn upload_to(
     let upload =
         agents.send_pack(&replica.endpoint, participant.scope(id), relay.role(), pack, &control);
     let target = UploadTarget { agent: replica.endpoint.clone(), upload: participant.scope(id) };
-    let sent = relay.run(agents, target, upload).await;
+    // A lead that lacks objects may also have missed LFS pointers.
+    let sent = relay.run(agents, target, upload, |result| result.rejected.is_empty()).await;
     if sent.is_err() {
         // The connection to a frozen agent may outlive the call.
         control.cancel.cancel();

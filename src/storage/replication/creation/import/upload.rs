@@ -91,7 +91,7 @@ impl ReplicaContent for UploadWriter<'_> {
             let query = PackQuery { object_format, role: relay.role() };
             async move {
                 let sent = agents.import_pack(&agent, repository, query, copy, INDEX_TIMEOUT);
-                relay.run(agents, target, sent).await.map(drop)
+                relay.run(agents, target, sent, |_| true).await.map(drop)
             }
         };
         // Counts the upload too, because replicas of an earlier request respond at once.

@@ -69,9 +69,17 @@ struct TreeItem {
 
 impl TreeItem {
     fn new(repository: &Link, entry: TreeEntry) -> Self {
+        let url = object_url(repository, &entry);
+        let (path, path_base64) = match String::from_utf8(entry.path.0) {
+            Ok(path) => (path, None),
+            Err(error) => {
+                let path = GitBytes(error.into_bytes());
+                (path.to_string(), path_base64(&path))
+            }
+        };
         Self {
-            path: entry.path.to_string(),
-            path_base64: path_base64(&entry.path),
+            path,
+            path_base64,
             mode: entry.mode.as_str(),
             kind: match entry.mode {
                 FileMode::Directory => "tree",
@@ -79,7 +87,7 @@ impl TreeItem {
                 _ => "blob",
             },
             size: entry.size.map(ByteSize::as_u64),
-            url: object_url(repository, &entry),
+            url,
             sha: entry.id,
         }
     }

@@ -33,7 +33,12 @@ impl Budget {
 
     /// Counts an item if it fits in the answer, and returns whether it does.
     pub(super) fn try_add(&mut self, item: &impl Serialize) -> Result<bool, QueryError> {
-        let total = self.json_bytes.saturating_add(json_len(item)).saturating_add(",".len());
+        self.try_add_json(json_len(item))
+    }
+
+    /// Like [`Self::try_add`], for an item of `len` bytes.
+    pub(super) fn try_add_json(&mut self, len: usize) -> Result<bool, QueryError> {
+        let total = self.json_bytes.saturating_add(len).saturating_add(",".len());
         if total > MAX_ITEM_BYTES {
             return Ok(false);
         }

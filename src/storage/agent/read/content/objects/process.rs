@@ -271,6 +271,9 @@ impl Process {
     async fn available(&mut self) -> Result<&[u8], QueryError> {
         // Git can fill the buffer faster than it is parsed, for millions of paths.
         tokio::task::coop::consume_budget().await;
+        if !self.stdout.buffer().is_empty() {
+            return Ok(self.stdout.buffer());
+        }
         let hung = OptionFuture::from(self.git.as_ref().map(RunningGit::hung));
         tokio::select! {
             biased;

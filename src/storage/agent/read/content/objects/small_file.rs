@@ -1,4 +1,7 @@
 //! Reads a small file without git, through the [pack checker](crate::replica::pack_checker).
+//!
+//! This is the most frequent query. One request takes half the time of the general reader's one for
+//! each object on the path.
 
 use std::sync::Arc;
 
