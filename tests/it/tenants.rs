@@ -61,6 +61,16 @@ fn stored_lfs_pointer_needs_its_object_to_enter_a_tip() {
         let output = output_text(&git_client(&source, &["push", &url, refspec]));
         assert!(output.contains("lacks the LFS objects of a.bin"), "{refspec}: {output}");
     }
+    // Only one replica indexes and searches a pack of so many objects.
+    git(&source, &["switch", "-qc", "large", "merged"]);
+    for number in 0..1_100 {
+        std::fs::write(source.join(number.to_string()), number.to_string()).unwrap();
+    }
+    git(&source, &["add", "."]);
+    git(&source, &["commit", "-qm", "many"]);
+    let output = output_text(&git_client(&source, &["push", &url, "large"]));
+    assert!(output.contains("lacks the LFS objects of a.bin"), "{output}");
+
     let api = url.replace("/ann/site.git", "/api/v3/repos/ann/site");
     let runtime = tokio::runtime::Runtime::new().unwrap();
     for (path, body) in [

@@ -58,8 +58,8 @@ impl IndexRelay {
     ) -> Result<T, CallError> {
         match self {
             Self::Lead(lead) => upload.await.inspect(|result| {
- lead.send_replace(is_complete(result).then_some(target));
-}),
+                lead.send_replace(is_complete(result).then_some(target));
+            }),
             Self::Follower(lead) => tokio::select! {
                 biased;
                 result = upload => result,

@@ -12,8 +12,8 @@ use crate::herd::fleet::LocalFleet;
 use crate::pushes::FILESERVERS;
 use crate::pushes::reads::wait_for_indexes;
 
-/// Each poll costs the fleet a few milliseconds.
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Each poll starts a process, which takes a core from the repair for about 25 ms.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const REPAIR_TIMEOUT: Duration = Duration::from_mins(30);
 
 /// Where a copy finds the packs of its source.

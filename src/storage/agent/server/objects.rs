@@ -1,7 +1,9 @@
 //! Handlers that read refs and objects, and the files of an initial transfer.
 
-use std::io::SeekFrom;
+use std::fs::File;
+use std::io;
 use std::ops::Range;
+use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,14 +11,13 @@ use axum::Json;
 use axum::body::Body;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse as _, NoContent, Response};
-use futures::{StreamExt as _, TryStreamExt as _};
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncSeekExt as _};
-use tokio_util::io::ReaderStream;
+use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
 use trued_git::io_error::is_transient;
 use trued_model::Timestamp;
 use trued_model::id::RepositoryId;
 use trued_model::wire::read::{InspectResponse, VersionResponse};
 use trued_model::wire::{Manifest, RpcError, RpcErrorCode, calls};
+use trued_runtime::blocking;
 use trued_runtime::shutdown::failpoint;
 
 use super::acquire_permit;
@@ -32,6 +33,8 @@ use crate::{read, repair};
 const PIN_RENEWAL_INTERVAL: Duration = Duration::from_mins(1);
 /// Bytes read at a time from a file that is being sent.
 pub(super) const FILE_CHUNK_SIZE: usize = 256 * 1024;
+/// Chunks that are read while an earlier one is sent.
+const CHUNKS_AHEAD: usize = 4;
 
 pub(super) async fn list_refs(
     agent: Arc<AgentState>,
@@ -139,7 +142,7 @@ pub(super) async fn file(
 ) -> Result<Response, RpcError> {
     let id = call.repository()?;
     let path = call.item()?;
-    let (mut file, size) = repair::open_file(&agent.store, id, &path).await?;
+    let (file, size) = repair::open_file(&agent.store, id, &path).await?;
     let range_header =
         call.parts.headers.get(header::RANGE).map(|value| value.to_str().unwrap_or_default());
     let Some(Range { start, end }) = parse_range(range_header, size) else {
@@ -148,11 +151,9 @@ pub(super) async fn file(
     };
 
     let length = end.saturating_sub(start);
-    file.seek(SeekFrom::Start(start)).await.map_err(|error| {
-        RpcError::new(RpcErrorCode::Failed, format!("cannot read {path}: {error}"))
-    })?;
+    let file = file.into_std().await;
     let pace = agent.client_load.pace_for(&call.verified.grant);
-    let body = throttled(&agent, pace, file_body(&agent.store.inventory, id, file.take(length)));
+    let body = throttled(&agent, pace, file_body(&agent.store.inventory, id, file, start..end));
     let expires_at = call.verified.grant.expires_at;
     let body = renewing_pin(body, expires_at, trued_runtime::clock::now, move |now| {
         // The file is open, so the download continues even if the pin is gone.
@@ -173,13 +174,20 @@ pub(super) async fn file(
 }
 
 /// Streams a file. A read error flags the replica, because pack trailers would not reveal it.
-fn file_body(
-    inventory: &Arc<Inventory>,
-    id: RepositoryId,
-    file: impl AsyncRead + Send + 'static,
-) -> Body {
+fn file_body(inventory: &Arc<Inventory>, id: RepositoryId, file: File, range: Range<u64>) -> Body {
     let inventory = Arc::clone(inventory);
-    let chunks = ReaderStream::with_capacity(file, FILE_CHUNK_SIZE);
+    let file = Arc::new(file);
+    let end = range.end;
+    let reads = range.step_by(FILE_CHUNK_SIZE).map(move |start| {
+        let file = Arc::clone(&file);
+        let len = usize::try_from(end - start).unwrap_or(usize::MAX).min(FILE_CHUNK_SIZE);
+        let read = move || {
+            let mut chunk = vec![0; len];
+            file.read_exact_at(&mut chunk, start).map(|()| chunk)
+        };
+        blocking::run(read).map(|read| read.map_err(io::Error::other)?)
+    });
+    let chunks = futures::stream::iter(reads).buffered(CHUNKS_AHEAD);
     Body::from_stream(chunks.inspect_err(move |error| {
         if !is_transient(error) {
             inventory.flag(id);
@@ -248,8 +256,10 @@ mod tests {
         let id = RepositoryId(7);
         let inventory = Inventory::new(RootLayout::new("/nowhere"));
         // A directory can be opened but not read.
-        let unreadable = tokio::fs::File::open("/").await.unwrap();
-        assert!(axum::body::to_bytes(file_body(&inventory, id, unreadable), 10).await.is_err());
+        let unreadable = File::open("/").unwrap();
+        assert!(
+            axum::body::to_bytes(file_body(&inventory, id, unreadable, 0..1), 10).await.is_err()
+        );
         assert!(inventory.needs_full_check(id, Timestamp::EPOCH));
     }
 
