@@ -241,6 +241,11 @@ pub const MAX_WEIGHT: u32 = 1_000;
 /// Marks a fileserver that a roll quiesced and will return to service. It outlives a failed roll,
 /// until someone sets the intent.
 pub const ROLL_QUIESCED_LABEL: &str = "roll-quiesced";
+/// Marks a fileserver that a roll still has to do. The value identifies the command.
+pub const ROLL_PENDING_LABEL: &str = "roll";
+/// Set by an operator. Unlike removing [`ROLL_PENDING_LABEL`], it leaves the roll unfinished.
+pub const ROLL_SKIP_LABEL: &str = "roll-skip";
+pub const ROLL_LABELS: [&str; 3] = [ROLL_QUIESCED_LABEL, ROLL_PENDING_LABEL, ROLL_SKIP_LABEL];
 
 mutation! {
     /// Request to change a fileserver's placement weight.

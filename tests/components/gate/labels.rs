@@ -15,6 +15,15 @@ SELECT id AS repository_id
  WHERE id IN (SELECT repository_id FROM repository_labels WHERE key = 'expire' AND value = 'yes')
    AND last_used_at < :now - 3600000;";
 
+const ONE_ON_HDD: &str = "-- kind: placement
+SELECT p.repository_id
+  FROM placements p
+  LEFT JOIN fileserver_labels l
+    ON l.fileserver_id = p.fileserver_id AND l.key = 'disk' AND l.value = 'hdd'
+ WHERE p.owner = 'team'
+ GROUP BY p.repository_id
+HAVING count(l.value) = 0;";
+
 async fn label(
     fleet: &Fleet,
     role: OperatorRole,
@@ -33,6 +42,29 @@ async fn label(
 }
 
 on_each_engine! {
+    async fn labels_that_make_a_relational_rule_lose_a_zone_need_an_admin(scratch) {
+        let fleet = Fleet::in_database(scratch, 100).await;
+        fleet.populate().await;
+        // `team/docs` is on 2, 4 and 6. The hard disks are on 5 to 8.
+        fleet.execute("UPDATE racks SET zone = CASE WHEN id IN (2, 5) THEN 'a' WHEN id IN (4, 7) THEN 'b' ELSE 'c' END").await;
+        let two_on_hdd = ONE_ON_HDD.replace("= 0;", "< 2;");
+        let install = |rule: &str| {
+            let files = [(path_of("on-hdd"), rule.to_owned())];
+            trued_revisions::testing::install(&fleet.admin.db, files.into())
+        };
+
+        install(ONE_ON_HDD).await;
+        // Another hard disk is in the same zone.
+        label(&fleet, OperatorRole::Operator, "fs-6 disk-", None).await.unwrap();
+        label(&fleet, OperatorRole::Operator, "fs-4 fs-6 disk=hdd", None).await.unwrap();
+
+        install(&two_on_hdd).await;
+        let command = "fs-4 fs-5 fs-7 disk=ssd";
+        let error = label(&fleet, OperatorRole::Operator, command, None).await.unwrap_err();
+        let effect = "would move 1 repository into fewer racks or zones (team/docs)";
+        assert!(error.kind == ErrorKind::NeedsAdmin && error.message.contains(effect), "{error:?}");
+    }
+
     async fn labels_that_delete_or_lose_a_zone_need_an_admin_and_a_number(scratch) {
         let fleet = Fleet::in_database(scratch, 100).await;
         fleet.populate().await;

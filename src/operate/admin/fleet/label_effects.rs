@@ -1,20 +1,19 @@
 //! Finds out whether new labels make a goal delete data or lose redundancy. Such a change needs
 //! what an edit of the goal with that effect would need.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod redundancy;
+
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
+use trued_api_types::ROLL_LABELS;
 use trued_db::reconcile::programs;
-use trued_db::storage::repositories;
-use trued_db::topology::fileservers;
 use trued_db::topology::labels::LabelOwner;
 use trued_goals::Goal;
-use trued_goals::session::{Assumption, ForbiddenPlacements};
+use trued_goals::session::Assumption;
 use trued_model::finding::{Subject, desired_replicas};
-use trued_model::fleet::{Fileserver, Intent};
 use trued_model::humanize::{format_count, format_list};
-use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::labels::LabelChange;
 use trued_model::operator::{Operator, OperatorRole};
 use trued_model::revision::ChangeReview;
@@ -28,11 +27,8 @@ use crate::state::Admin;
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// A deletion that falls due within this time counts, as in a plan.
 const HORIZON: Duration = Duration::from_hours(24);
-/// Bounds repositories times fileservers, which is the number of rows that a rule reads.
-const MAX_PLACEMENTS: usize = 200_000;
 const MAX_ROWS: u64 = 100_000;
 const MAX_NAMED: usize = 5;
-const ROLL_PREFIX: &str = "roll-";
 
 #[derive(Clone, Copy)]
 pub(super) struct Relabelling<'a> {
@@ -58,7 +54,8 @@ impl<'a> Relabelling<'a> {
         let mut keys = self.change.set.0.keys().chain(&self.change.remove);
         keys.any(|key| {
             // A roll cannot confirm anything, so its labels count only for a goal that names them.
-            let is_meant = !key.starts_with(ROLL_PREFIX) || goal.text.contains(key);
+            let is_meant = !ROLL_LABELS.contains(&key.as_str())
+                || goal.constants(definitions.engine).contains(&key.as_str());
             is_meant && goal.reads_label(table, key, definitions.engine)
         })
     }
@@ -113,11 +110,10 @@ pub(super) async fn review(
             add(&goal.name, timeout_at(deadline, effect).await.ok());
         }
     }
-    let rules =
-        goals.iter().filter(|goal| goal.is_enforced_placement_rule() && !goal.is_relational());
+    let rules = goals.iter().filter(|goal| goal.is_enforced_placement_rule());
     let rules: Vec<_> = rules.map(|rule| &rule.name).collect();
     if !rules.is_empty() {
-        let effect = Box::pin(lost_redundancy(admin, &definitions, relabelling));
+        let effect = Box::pin(redundancy::lost(admin, &definitions, relabelling));
         add(&format_list(&rules, MAX_NAMED), timeout_at(deadline, effect).await.ok());
     }
     Ok(review)
@@ -167,106 +163,4 @@ async fn deletions(
     let repair = goal.repair.as_deref().unwrap_or_default();
     let text = format!("would run {repair} for {}", format_count(subjects, "subject"));
     Ok(Effect { subjects, text })
-}
-
-/// Counts the repositories that the placement rules push into fewer racks or zones.
-async fn lost_redundancy(
-    admin: &Admin,
-    definitions: &Definitions,
-    relabelling: Relabelling<'_>,
-) -> Result<Effect, AdminError> {
-    let db = &admin.db;
-    let fleet = fileservers::active(db).await?;
-    let mut ids = BTreeSet::new();
-    let limit =
-        (MAX_PLACEMENTS / fleet.len().max(1) / relabelling.ids.len().max(1)).clamp(1, 5_000);
-    for &id in relabelling.ids {
-        if relabelling.owner == LabelOwner::Repository {
-            ids.insert(RepositoryId(id));
-            continue;
-        }
-        let sample = repositories::sample(db, FileserverId(id), i64::try_from(limit).unwrap_or(1));
-        ids.extend(sample.await?);
-    }
-    let ids = Vec::from_iter(ids);
-
-    let mut before = ForbiddenPlacements::new();
-    let mut after = ForbiddenPlacements::new();
-    for rule in definitions.row_rules() {
-        let old = match admin.source.forbidden_placements(&rule, &ids).await {
-            // It moves nothing until it is edited, and that edit has a plan.
-            Err(error) if error.is_definition_error => continue,
-            old => old?,
-        };
-        let new = if relabelling.concerns(definitions, &rule) {
-            admin.source.forbidden_assuming(&rule, &ids, relabelling.assumption()).await?
-        } else {
-            old.clone()
-        };
-        for (all, forbidden) in [(&mut before, old), (&mut after, new)] {
-            for (id, fileservers) in forbidden {
-                all.entry(id).or_default().extend(fileservers);
-            }
-        }
-    }
-
-    let mut holders: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
-    for replica in repositories::replicas_of(db, &ids).await? {
-        holders.entry(replica.repository_id).or_default().insert(replica.fileserver_id);
-    }
-    let is_sampled = relabelling.owner == LabelOwner::Fileserver
-        && relabelling.ids.iter().any(|id| {
-            holders.values().filter(|held| held.contains(&FileserverId(*id))).count() >= limit
-        });
-    let mut weakened = Vec::new();
-    for repository in repositories::by_ids(db, &ids).await? {
-        let held = holders.remove(&repository.id).unwrap_or_default();
-        let spread =
-            |forbidden| best_spread(&fleet, &held, forbidden, repository.replication_factor);
-        let [present, old, new] =
-            [None, before.get(&repository.id), after.get(&repository.id)].map(spread);
-        let is_worse = |level: usize| new[level] < present[level].min(old[level]);
-        if repository.removed_at.is_none() && (is_worse(0) || is_worse(1)) {
-            weakened.push(repository.name);
-        }
-    }
-    if is_sampled && weakened.is_empty() {
-        return Err(AdminError::failed("the fileservers have too many replicas to check them all"));
-    }
-    weakened.sort();
-    let text = format!(
-        "would move {}{} into fewer racks or zones ({})",
-        if is_sampled { "at least " } else { "" },
-        format_count(weakened.len(), "repository"),
-        format_list(&weakened, MAX_NAMED)
-    );
-    Ok(Effect { subjects: weakened.len() as u64, text })
-}
-
-/// Returns the most racks, and the most zones, that a repository can span once its replicas have
-/// left the forbidden fileservers. A replica without a place to go stays.
-fn best_spread(
-    fleet: &[Fileserver],
-    held: &BTreeSet<FileserverId>,
-    forbidden: Option<&BTreeSet<FileserverId>>,
-    factor: u32,
-) -> [usize; 2] {
-    let is_allowed = |server: &&Fileserver| forbidden.is_none_or(|ids| !ids.contains(&server.id));
-    let (holders, others): (Vec<_>, Vec<_>) =
-        fleet.iter().partition(|server| held.contains(&server.id));
-    let (kept, leaving): (Vec<_>, Vec<_>) = holders.into_iter().partition(is_allowed);
-    let mut free: Vec<_> = others.into_iter().filter(is_allowed).collect();
-    free.retain(|server| server.intent == Intent::Serve);
-    let stuck = leaving.len().saturating_sub(free.len());
-    let domains: [fn(&Fileserver) -> Option<&str>; 2] =
-        [|server| Some(&server.rack), |server| server.zone.as_deref()];
-    domains.map(|domain| {
-        let kept: BTreeSet<_> = kept.iter().map(|server| domain(server)).collect();
-        let new = |servers: &[&Fileserver]| {
-            let domains: BTreeSet<_> = servers.iter().map(|server| domain(server)).collect();
-            domains.difference(&kept).count()
-        };
-        let gained = new(&free).min(leaving.len()) + new(&leaving).min(stuck);
-        (kept.len() + gained).min(factor as usize)
-    })
 }

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use trued_model::Timestamp;
 use trued_model::id::{FileserverId, RepositoryId};
-use trued_model::placement::NewRepository;
+use trued_model::placement::{NewRepository, Shift};
 use trued_model::recovery_hold::Location;
 
 use super::GoalError;
@@ -34,6 +34,7 @@ const CHUNK_SIZE: usize = 1_000;
 pub(super) enum RuleScope<'a> {
     Existing(&'a [RepositoryId]),
     Assuming(&'a [RepositoryId], Assumption<'a>),
+    Shifted(&'a [RepositoryId], &'a [Shift], Option<Assumption<'a>>),
     New(&'a NewRepository, Option<&'a Location>),
     Trial(Trial<'a>),
 }
@@ -48,7 +49,19 @@ pub(super) async fn forbidden_in_scope<S: Snapshot>(
     match scope {
         RuleScope::Existing(repositories) => forbidden(snapshot, rule, repositories, now).await,
         RuleScope::Assuming(repositories, assumption) => {
-            let statement = |filter: &str| assumption.statement(rule, filter, now, S::ENGINE);
+            let statement = |filter: &str| {
+                assumption.statement(rule, &format!("possible_placements {filter}"), now, S::ENGINE)
+            };
+            read_in_chunks(snapshot, rule, repositories, statement).await
+        }
+        RuleScope::Shifted(repositories, shifts, assumption) => {
+            let placements = trial::placements("repositories", shifts, S::ENGINE);
+            let statement = |_: &str| match assumption {
+                Some(change) => {
+                    change.statement(rule, &format!("({placements}) AS shifted"), now, S::ENGINE)
+                }
+                None => Ok(Statement::written(rule, now)?.replace_view("placements", &placements)),
+            };
             read_in_chunks(snapshot, rule, repositories, statement).await
         }
         RuleScope::New(repository, location) => {

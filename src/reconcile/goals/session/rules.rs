@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use trued_model::id::{FileserverId, RepositoryId};
-use trued_model::placement::NewRepository;
+use trued_model::placement::{NewRepository, Shift};
 use trued_model::recovery_hold::Location;
 
 use super::placement::new_repository::{self, KNOWN_COLUMNS, schema};
@@ -74,6 +74,18 @@ impl GoalEvaluator {
     pub async fn misplaced(&self, rule: &Goal, trial: Trial<'_>) -> Result<Misplaced, GoalError> {
         let rows = self.evaluate_rule(rule, RuleScope::Trial(trial)).await?;
         Ok(Misplaced::new(trial.repository, rows))
+    }
+
+    /// Returns the replicas of many repositories that a relational rule would report after
+    /// `shifts`, and after a change of labels if there is one.
+    pub async fn misplaced_assuming(
+        &self,
+        rule: &Goal,
+        repositories: &[RepositoryId],
+        shifts: &[Shift],
+        assumption: Option<Assumption<'_>>,
+    ) -> Result<ForbiddenPlacements, GoalError> {
+        self.evaluate_rule(rule, RuleScope::Shifted(repositories, shifts, assumption)).await
     }
 
     async fn evaluate_rule(

@@ -25,19 +25,13 @@ use tokio_util::task::TaskTracker;
 use trued_api_types::operation::{Operation, encoding};
 use trued_api_types::{
     ChangeResponse, FileserverSummary, GetFileserver, LabelFileservers, LabelRequest,
-    ListFileservers, MaintenanceLeaseRequest, ReleaseLeaseRequest, ReleaseMaintenanceLeases,
-    TakeMaintenanceLease,
+    ListFileservers, MaintenanceLeaseRequest, ROLL_PENDING_LABEL, ROLL_SKIP_LABEL,
+    ReleaseLeaseRequest, ReleaseMaintenanceLeases, TakeMaintenanceLease,
 };
 use trued_model::fleet::{Health, Intent};
 use trued_model::labels::Labels;
 use trued_model::settings::value;
 use trued_runtime::clock;
-
-/// Marks a fileserver that is still to do. The value identifies the command.
-const PENDING_LABEL: &str = "roll";
-
-/// Set by an operator. Unlike removing [`PENDING_LABEL`], it leaves the roll unfinished.
-const SKIP_LABEL: &str = "roll-skip";
 
 /// Short, so that an interrupted roll soon stops hiding an outage and blocking its successor.
 const LEASE_DURATION: Duration = Duration::from_mins(1);
@@ -77,7 +71,7 @@ struct Roll {
     client: ApiClient,
     /// Identifies this process as the holder of leases.
     holder: String,
-    /// The value of [`PENDING_LABEL`].
+    /// The value of [`ROLL_PENDING_LABEL`].
     digest: String,
     reason: String,
     timeout: Duration,
@@ -122,7 +116,7 @@ pub async fn run(global: &GlobalArgs, args: RollArgs) -> anyhow::Result<Exit> {
 
 /// A fileserver that is evacuating and offline is written off, and would never come back.
 fn is_skipped(server: &FileserverSummary) -> bool {
-    server.labels.0.contains_key(SKIP_LABEL)
+    server.labels.0.contains_key(ROLL_SKIP_LABEL)
         || (server.intent == Intent::Evacuate && server.health == Health::Offline)
 }
 
@@ -132,7 +126,7 @@ fn names_of(targets: &[Target]) -> Vec<String> {
 
 impl Roll {
     fn is_pending(&self, server: &FileserverSummary) -> bool {
-        server.labels.0.get(PENDING_LABEL) == Some(&self.digest)
+        server.labels.0.get(ROLL_PENDING_LABEL) == Some(&self.digest)
     }
 
     /// Selects what an earlier roll with this command has left, or else the whole fleet.
@@ -183,7 +177,7 @@ impl Roll {
 
     async fn restart_all(&self, plan: &Plan) -> anyhow::Result<ChangeResponse> {
         if !plan.names.is_empty() {
-            self.set_label(plan.names.clone(), PENDING_LABEL, &self.digest).await?;
+            self.set_label(plan.names.clone(), ROLL_PENDING_LABEL, &self.digest).await?;
         }
 
         let total: usize = plan.racks.values().map(Vec::len).sum();
@@ -229,7 +223,7 @@ impl Roll {
             }
         }
         if !skipped.is_empty() {
-            let remove = BTreeSet::from([PENDING_LABEL, SKIP_LABEL].map(str::to_owned));
+            let remove = BTreeSet::from([ROLL_PENDING_LABEL, ROLL_SKIP_LABEL].map(str::to_owned));
             let request = LabelRequest { remove, ..self.label_request(skipped) };
             self.change(|| LabelFileservers, &request).await?;
         }
@@ -263,7 +257,7 @@ impl Roll {
         let mut left = Vec::new();
         for target in targets {
             let Some(server) = servers.iter().find(|row| row.name == target.name) else { continue };
-            if is_skipped(server) || !server.labels.0.contains_key(PENDING_LABEL) {
+            if is_skipped(server) || !server.labels.0.contains_key(ROLL_PENDING_LABEL) {
                 continue;
             }
             anyhow::ensure!(

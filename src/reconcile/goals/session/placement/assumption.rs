@@ -88,11 +88,11 @@ impl Assumption<'_> {
         Some(narrowed)
     }
 
-    /// Returns the rule's query over the possible placements that pass `filter`.
+    /// Returns the rule's query over `source`, which completes a `FROM` clause for placements.
     pub(super) fn statement(
         self,
         rule: &Goal,
-        filter: &str,
+        source: &str,
         now: Timestamp,
         engine: SqlEngine,
     ) -> Result<Statement, GoalError> {
@@ -138,8 +138,7 @@ impl Assumption<'_> {
             r"SELECT repository_id, {name_column} AS repository, {owner_column} AS owner, parent_id,
                      bytes, replication_factor, fileserver_id, fileserver, rack,
                      {zone_column} AS zone, created_at, last_pushed_at, last_read_at, last_used_at
-                FROM possible_placements
-                {filter}"
+                FROM {source}"
         );
         Ok(statement.replace_view(table, &rows).replace_view("placements", &placements))
     }

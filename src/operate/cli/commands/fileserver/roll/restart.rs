@@ -1,6 +1,6 @@
 //! The steps that take leased fileservers out of service, restart them and bring them back.
 
-use super::{PENDING_LABEL, Roll, Target, command, names_of};
+use super::{Roll, Target, command, names_of};
 use crate::commands::fileserver::lease::try_lease;
 use crate::deadline::poll;
 use crate::failure::{Exit, exit_code_of};
@@ -8,7 +8,8 @@ use crate::output::counted;
 use futures::future::{join_all, try_join_all};
 use std::ops::ControlFlow;
 use trued_api_types::{
-    FileserverDetails, GetFileserver, ROLL_QUIESCED_LABEL, SetIntent, SetIntentRequest,
+    FileserverDetails, GetFileserver, ROLL_PENDING_LABEL, ROLL_QUIESCED_LABEL, SetIntent,
+    SetIntentRequest,
 };
 use trued_model::fleet::{Health, Intent};
 
@@ -59,7 +60,7 @@ async fn restart(roll: &Roll, target: &Target, before: FileserverDetails) -> any
 
     let caught_up = wait(roll, name, |now| not_caught_up(&before, now)).await?;
     if roll.is_pending(&caught_up.row) {
-        roll.remove_label(name, PENDING_LABEL).await?;
+        roll.remove_label(name, ROLL_PENDING_LABEL).await?;
     }
     eprintln!("{name}: restarted and caught up");
     Ok(())
