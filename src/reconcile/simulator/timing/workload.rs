@@ -18,6 +18,8 @@ use crate::world::{ASSUMED_RATE, overhead};
 
 /// Replicas that a fileserver is assumed to have at least, because a policy outlasts a small fleet.
 const MIN_REPLICAS: u32 = 1_000;
+/// Interrupted pushes, or changes to back up, that are assumed to wait at once.
+const BURST: u32 = 100;
 /// The interval of a goal without a schedule.
 const DEFAULT_INTERVAL: Duration = Duration::from_mins(2);
 /// The steps in which a week is searched for a goal's window.
@@ -74,7 +76,7 @@ impl Workload {
         };
         let time = match task {
             Task::HealFileserver => delay.max(self.grace).saturating_add(work(self.replicas)),
-            Task::FinishPush | Task::BackUpChange => delay,
+            Task::FinishPush | Task::BackUpChange => delay.saturating_add(work(BURST)),
             // Replicas fall due one by one, so the work is done while the others wait.
             Task::ScrubEverything => {
                 delay.max(work(self.replicas.saturating_mul(self.fileservers)))
