@@ -719,11 +719,14 @@ CREATE VIEW purged_backups AS
                     AND n.base_changes >= q.delete_backups_below AND n.verified_at + 0 > 0);
 
 -- From migrations/0340_facts/postgres.sql.
--- The pushes since the last count are added here, so that no push pays for counting.
+-- The pushes since the last count are added here, so that no push pays for counting. A version
+-- whose commands the log lacks makes the number unknown.
 CREATE VIEW ref_counts AS
   SELECT p.id AS repository_id, p.name AS repository, p.owner,
          p.counted_refs
-         + (SELECT count(c.value ->> 'new') - count(c.value ->> 'old')
+         + (SELECT CASE WHEN count(DISTINCT u.base_version) = p.version - p.counted_version
+                        THEN count(c.value ->> 'new') - count(c.value ->> 'old')
+                   END
               FROM pushes u, jsonb_array_elements(u.commands) c
              WHERE u.repository_id = p.id AND u.state = 'committed'
                AND u.base_version >= p.counted_version) AS refs
@@ -731,11 +734,14 @@ CREATE VIEW ref_counts AS
    WHERE p.removed_at IS NULL;
 
 -- From migrations/0340_facts/sqlite.sql.
--- The pushes since the last count are added here, so that no push pays for counting.
+-- The pushes since the last count are added here, so that no push pays for counting. A version
+-- whose commands the log lacks makes the number unknown.
 CREATE VIEW ref_counts AS
   SELECT p.id AS repository_id, p.name AS repository, p.owner,
          p.counted_refs
-         + (SELECT count(c.value ->> 'new') - count(c.value ->> 'old')
+         + (SELECT CASE WHEN count(DISTINCT u.base_version) = p.version - p.counted_version
+                        THEN count(c.value ->> 'new') - count(c.value ->> 'old')
+                   END
               FROM pushes u, json_each(u.commands) c
              WHERE u.repository_id = p.id AND u.state = 'committed'
                AND u.base_version >= p.counted_version) AS refs

@@ -40,11 +40,14 @@ CREATE VIEW protected_repositories AS
                               WHERE l.repository_id = p.id AND l.key = needed.key
                                 AND l.value = needed.value)) = 0;
 
--- The pushes since the last count are added here, so that no push pays for counting.
+-- The pushes since the last count are added here, so that no push pays for counting. A version
+-- whose commands the log lacks makes the number unknown.
 CREATE VIEW ref_counts AS
   SELECT p.id AS repository_id, p.name AS repository, p.owner,
          p.counted_refs
-         + (SELECT count(c.value ->> 'new') - count(c.value ->> 'old')
+         + (SELECT CASE WHEN count(DISTINCT u.base_version) = p.version - p.counted_version
+                        THEN count(c.value ->> 'new') - count(c.value ->> 'old')
+                   END
               FROM pushes u, jsonb_array_elements(u.commands) c
              WHERE u.repository_id = p.id AND u.state = 'committed'
                AND u.base_version >= p.counted_version) AS refs

@@ -55,6 +55,6 @@ CREATE VIEW disk_growth AS
 -- Documents protected_repositories.
 
 --- - `repository_id`, `repository`, `owner`: a repository that is not removed
---- - `refs`: its branches, tags and other refs, without `HEAD`. For a repository from before
----   0.3, NULL until one of its replicas is verified
+--- - `refs`: its branches, tags and other refs, without `HEAD`. NULL if the push log lacks a change
+---   since the last verification of a replica, as after a restore or the upgrade to 0.3
 -- Documents ref_counts.

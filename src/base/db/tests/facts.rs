@@ -70,6 +70,9 @@ on_each_engine! {
               FROM repositories p,
                    (VALUES ('committed', -1), ('committed', 0), ('aborted', 1), ('committed', 1)) u"#;
         execute(db, pushes).await;
+        execute(db, "UPDATE repositories SET version = version + 2").await;
         assert_eq!(query_i64(db, "SELECT refs FROM ref_counts").await, 7);
+        execute(db, "UPDATE repositories SET version = version + 1").await;
+        assert_eq!(query_i64(db, "SELECT count(refs) FROM ref_counts").await, 0);
     }
 }
