@@ -237,6 +237,7 @@ fn data_files_edits_and_pointers_work_from_the_command_line() {
     up.run_ok(&["goal", "check", &goal]);
     let plan = up.run_ok(&["apply", &goal, &data, "--yes"]);
     assert!(plan.contains("has_seats: 1 row now") && plan.lines().count() < 300, "{plan}");
+    assert!(plan.contains("data/seats.csv (100051 rows of owner"), "{plan}");
     assert_eq!(up.json(&["sql", "SELECT count(*) FROM data_seats"])["rows"][0][0], 100_051);
 
     let mut edit = trued();

@@ -63,6 +63,11 @@ impl Default for ReplicationPolicy {
     }
 }
 
+/// Returns the name of the data file at a path of a revision, if that is one.
+pub fn data_file(path: &str) -> Option<&str> {
+    path.strip_prefix("data/")
+}
+
 /// The files of one revision.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct RevisionFiles {
@@ -114,7 +119,7 @@ impl FileChange {
             .diff_lines(before.unwrap_or_default(), after.unwrap_or_default());
         let text = diff.unified_diff().header(&label("a", before), &label("b", after)).to_string();
         let omitted = text.lines().count().saturating_sub(MAX_DATA_DIFF_LINES);
-        if omitted == 0 || !self.path.starts_with("data/") {
+        if omitted == 0 || data_file(&self.path).is_none() {
             return text;
         }
         let shown: String = text.split_inclusive('\n').take(MAX_DATA_DIFF_LINES).collect();

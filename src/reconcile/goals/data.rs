@@ -9,6 +9,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use serde_json::Value as Json;
+use trued_model::humanize::{format_count, format_list};
 
 use crate::SqlEngine;
 use crate::diagnostic::{GoalFileError, whole_file_error};
@@ -28,6 +29,7 @@ pub const TABLE_PREFIX: &str = "data_";
 const MAX_NAME_BYTES: usize = 63;
 /// With one more row, a page stays below the size that SQLite sessions allow for a value.
 const PAGE_BYTES: usize = 128 << 10;
+const MAX_OUTLINED_COLUMNS: usize = 8;
 
 /// Tables by their names in SQL.
 pub type DataTables = BTreeMap<String, Arc<DataTable>>;
@@ -36,6 +38,7 @@ pub type DataTables = BTreeMap<String, Arc<DataTable>>;
 pub struct DataTable {
     pub name: String,
     pub(crate) columns: Vec<Column>,
+    row_count: usize,
     /// JSON arrays of rows. There is at least one.
     pub(crate) pages: Vec<Arc<str>>,
     pub(crate) digest: blake3::Hash,
@@ -125,7 +128,9 @@ impl DataTable {
     fn new(name: &str, columns: Vec<Column>, rows: impl Iterator<Item = Vec<Json>>) -> Self {
         let mut pages = Vec::new();
         let mut page = String::new();
+        let mut row_count = 0;
         for row in rows {
+            row_count += 1;
             if page.len() > PAGE_BYTES {
                 pages.push(Arc::from(format!("[{}]", std::mem::take(&mut page))));
             }
@@ -144,11 +149,17 @@ impl DataTable {
         for page in &pages {
             hasher.update(page.as_bytes());
         }
-        Self { name: name.to_owned(), columns, pages, digest: hasher.finalize() }
+        Self { name: name.to_owned(), columns, row_count, pages, digest: hasher.finalize() }
     }
 
     pub fn column_names(&self) -> Vec<String> {
         self.columns.iter().map(|column| column.name.clone()).collect()
+    }
+
+    /// Returns a text such as `2 rows of owner, plan`.
+    pub fn outline(&self) -> String {
+        let columns = format_list(&self.column_names(), MAX_OUTLINED_COLUMNS);
+        format!("{} of {columns}", format_count(self.row_count, "row"))
     }
 
     pub(crate) fn describe_columns(&self) -> String {

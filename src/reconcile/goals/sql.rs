@@ -79,7 +79,9 @@ pub fn parse_query(
         tokens.pop();
     }
     let Some(first) = tokens.first() else {
-        return Err(Diagnostic::with_code(source.len(), "there is no query", SYNTAX, SELECT_HINT));
+        let is_one_line = source.contains('\r') && !source.contains('\n');
+        let hint = if is_one_line { "end its lines with LF or CRLF, not CR" } else { SELECT_HINT };
+        return Err(Diagnostic::with_code(source.len(), "there is no query", SYNTAX, hint));
     };
 
     check_single_statement(source, &tokens)?;

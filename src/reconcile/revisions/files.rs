@@ -8,7 +8,7 @@ use std::sync::Arc;
 use trued_goals::SqlEngine;
 use trued_goals::data::{DataTable, DataTables, MAX_DATA_BYTES, table_name};
 use trued_goals::file::{MAX_FILE_BYTES, is_valid_name, stem};
-use trued_model::revision::{DefinitionFiles, FileChange, POLICY_FILE, RevisionFiles};
+use trued_model::revision::{DefinitionFiles, FileChange, POLICY_FILE, RevisionFiles, data_file};
 
 /// Limits on the operator's files. A typical fleet has dozens, of a kilobyte each.
 const MAX_FILES: usize = 1_000;
@@ -63,14 +63,14 @@ pub(crate) fn invalid_path_error(path: &str) -> String {
     )
 }
 
-fn is_data(path: &str) -> bool {
-    path.starts_with("data/")
-}
-
 /// Returns the limit on all files together that these exceed, if any.
 pub(crate) fn exceeded_limit(files: &DefinitionFiles) -> Option<String> {
     let bytes = |of_data: bool| -> usize {
-        files.iter().filter(|(path, _)| is_data(path) == of_data).map(|(_, text)| text.len()).sum()
+        files
+            .iter()
+            .filter(|(path, _)| data_file(path).is_some() == of_data)
+            .map(|(_, text)| text.len())
+            .sum()
     };
     if files.len() > MAX_FILES || bytes(false) > MAX_TOTAL_BYTES {
         return Some(format!("more than {MAX_FILES} files or {MAX_TOTAL_BYTES} bytes"));
@@ -84,7 +84,7 @@ pub fn data_tables(files: &DefinitionFiles) -> (DataTables, BTreeMap<String, Str
     let mut tables = DataTables::new();
     let mut errors = BTreeMap::new();
     for (path, text) in files {
-        let Some(name) = path.strip_prefix("data/").and_then(table_name) else { continue };
+        let Some(name) = data_file(path).and_then(table_name) else { continue };
         let error = match DataTable::parse(&name, Path::new(path), text) {
             Ok(_) if tables.contains_key(&name) => {
                 format!("{path}:1:1: another file is also the table {name}; rename one")
@@ -108,7 +108,7 @@ pub(crate) fn storage_errors(files: &DefinitionFiles) -> Vec<String> {
     let check = |(path, text): (&String, &String)| {
         if DefinitionName::of(path).is_none() {
             Some(invalid_path_error(path))
-        } else if text.len() > MAX_FILE_BYTES && !is_data(path) {
+        } else if text.len() > MAX_FILE_BYTES && data_file(path).is_none() {
             Some(format!("{path}:1:1: the file is longer than {MAX_FILE_BYTES} bytes"))
         } else {
             // PostgreSQL cannot store it.

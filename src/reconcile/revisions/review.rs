@@ -10,7 +10,7 @@ use trued_db::{Database, Result};
 use trued_goals::session::GoalEvaluator;
 use trued_goals::{Goal, library, lint};
 use trued_model::goal::GoalMode;
-use trued_model::revision::{ChangeReview, DefinitionFiles};
+use trued_model::revision::{ChangeReview, DefinitionFiles, data_file};
 
 use crate::definitions::policy;
 use crate::files::{DefinitionName, by_name, changes, storage_errors};
@@ -99,7 +99,7 @@ async fn check_goals(
     let evaluator = &evaluator.clone().with_data(proposed.data.clone());
     let mut still_confirmed = BTreeSet::new();
     // A goal would only add that the table of an invalid file is missing.
-    if proposed.errors.keys().any(|path| path.starts_with("data/")) {
+    if proposed.errors.keys().any(|path| data_file(path).is_some()) {
         return Ok(still_confirmed);
     }
     let deadline = Instant::now() + REVIEW_TIMEOUT;

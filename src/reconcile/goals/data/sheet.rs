@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 
 use csv::{ReaderBuilder, StringRecord};
 
+use super::column::ColumnType;
+
 const MAX_ROWS: usize = 250_000;
 const MAX_COLUMNS: usize = 100;
 const MAX_ROW_BYTES: usize = 16 << 10;
@@ -11,6 +13,8 @@ const MAX_ROW_BYTES: usize = 16 << 10;
 const DELIMITERS: [u8; 4] = [b',', b'|', b';', b'\t'];
 /// Rows that decide the delimiter and the header.
 const SAMPLE_ROWS: usize = 100;
+/// A cell with more words is a sentence.
+const MAX_NAME_WORDS: usize = 3;
 /// Follows the text as a row of its own, unless an open quote swallows it. No file contains it.
 const END_MARK: &str = "\u{1}";
 
@@ -44,6 +48,10 @@ impl Row {
         (0..self.record.len()).filter(|index| !self.cell(*index).is_empty())
     }
 
+    fn last_line(&self) -> usize {
+        self.line + self.record.as_slice().matches('\n').count()
+    }
+
     /// Counts the cells up to the last value.
     fn width(&self) -> usize {
         self.filled().next_back().map_or(0, |last| last + 1)
@@ -67,6 +75,12 @@ impl Sheet {
             let message = "the file has a control character; save it as CSV UTF-8";
             return problem(text[..at].split('\n').count(), message);
         }
+        // Excel's line that names the delimiter becomes an empty one.
+        let text = text
+            .strip_prefix("sep=")
+            .and_then(|rest| rest.get(1..))
+            .filter(|rest| rest.starts_with('\n'))
+            .unwrap_or(text);
         let text = format!("{text}\n{END_MARK}");
 
         let fitting_rows = |delimiter: &u8| {
@@ -82,6 +96,9 @@ impl Sheet {
             return problem(last.line, "a quote is not closed; the file may be cut short");
         }
         all.drain(..count_titles(&all));
+        while is_wide_title(&all)? {
+            all.remove(0);
+        }
         if all.is_empty() {
             return problem(1, "the file is empty; its first row must name the columns");
         }
@@ -123,7 +140,7 @@ fn most_common(numbers: impl Iterator<Item = usize>) -> Option<(usize, usize)> {
     counts.into_iter().max_by_key(|(_, count)| *count)
 }
 
-/// Counts the rows above the header. In a single column, a title cannot be told from the header.
+/// Counts the rows above the header that have fewer cells than the table.
 fn count_titles(rows: &[Row]) -> usize {
     let sample = || rows.iter().take(SAMPLE_ROWS);
     let usual = |measure: fn(&Row) -> usize| {
@@ -139,6 +156,65 @@ fn count_titles(rows: &[Row]) -> usize {
         .take(titles)
         .position(|row| !is_set_apart && row.filled().count() > 1)
         .unwrap_or(titles)
+}
+
+/// Decides whether the first row is a title, although it has as many cells as a header. Two signs
+/// prove that, and one leaves a doubt.
+fn is_wide_title(rows: &[Row]) -> Result<bool, Problem> {
+    let [first, second, rest @ ..] = &rows[..rows.len().min(SAMPLE_ROWS)] else { return Ok(false) };
+    let below = |index: usize| rest.iter().map(move |row| row.cell(index));
+    let is_name = |index: usize| {
+        let cell = second.cell(index);
+        is_text([cell].into_iter()) && below(index).all(|value| value != cell)
+    };
+    let is_complete = first.filled().all(|index| !second.cell(index).is_empty());
+    if !is_complete || !second.filled().all(is_name) || column_names(second).is_err() {
+        return Ok(false);
+    }
+
+    let is_apart = |upper: &Row, lower: &Row| upper.last_line() + 1 < lower.line;
+    let is_spaced = |row: &Row| row.record.iter().skip(1).any(|cell| cell.starts_with(' '));
+    let is_single = second.filled().count() == 1;
+    let heads_values = second
+        .filled()
+        .any(|index| below(index).any(|cell| !cell.is_empty()) && !is_text(below(index)));
+    // Each sign, whether it leaves a doubt by itself, and what removes it.
+    let signs = [
+        (
+            is_apart(first, second) && rest.first().is_none_or(|third| !is_apart(second, third)),
+            true,
+            "remove the empty row below it",
+        ),
+        (is_spaced(first) && !is_spaced(second), true, "remove the spaces between its cells"),
+        (first.filled().any(|index| is_prose(first.cell(index))), is_single, "shorten it"),
+        (heads_values, is_single, "move the next row down"),
+    ];
+    let mut found = signs.into_iter().filter(|(is_found, ..)| *is_found);
+    match (found.next(), found.next()) {
+        (Some(_), Some(_)) => Ok(true),
+        (Some((_, true, remedy)), None) => {
+            let message = format!(
+                "this row may be a title above the header on line {}; delete it, or if it is the \
+                 header, {remedy}",
+                second.line
+            );
+            problem(first.line, message)
+        }
+        _ => Ok(false),
+    }
+}
+
+fn is_text<'a>(cells: impl Iterator<Item = &'a str>) -> bool {
+    matches!(ColumnType::of(cells.map(|cell| (0, cell)), false), ColumnType::Text { .. })
+}
+
+/// Whether a cell reads like a title or a comment, such as `Exported:` or `Plans 2027`.
+fn is_prose(cell: &str) -> bool {
+    let is_year = |word: &str| matches!(word.parse::<u16>(), Ok(1990..2100));
+    cell.starts_with("# ")
+        || cell.ends_with(':')
+        || cell.split_whitespace().count() > MAX_NAME_WORDS
+        || cell.split(|c: char| !c.is_alphanumeric() && c != '_').any(is_year)
 }
 
 /// `Customer ID` becomes `customer_id`.

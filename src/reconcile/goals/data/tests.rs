@@ -37,6 +37,41 @@ fn saved_and_typed_files_equal_the_clean_one() {
 }
 
 #[test]
+fn title_as_wide_as_the_table_is_ignored_or_named() {
+    let owners = "owner\nacme\nbeta\n";
+    let plans = "owner,plan\nacme,gold\nbeta,free\n";
+    for (title, table) in [
+        ("Customers 2027\n\n", owners),
+        ("sep=,\n", owners),
+        ("# Who has left\n\"\"\n", owners),
+        ("Customers\n\n", "id\n17\n18\n"),
+        ("Customers, January 2027\n\n", plans),
+        ("Customers, January 2027\n", plans),
+        ("Exported:,2027-01-01\n,\n", plans),
+    ] {
+        assert_eq!(parse(&format!("{title}{table}")), parse(table), "{title}");
+    }
+    for (title, table) in [
+        ("Customers\n\n", owners),
+        ("Customers who have left\n", owners),
+        ("Customers\n", "id\n17\n18\n"),
+        ("Customers, by plan\n", plans),
+    ] {
+        let error = parse(&format!("{title}{table}")).unwrap_err();
+        assert!(error.starts_with("x.csv:1:1: this row may be a title"), "{error}");
+    }
+    for table in [
+        "owner\n\nacme\n\nbeta\n",
+        "owner,plan\n\nacme,gold\nbeta,gold\n",
+        "owner,seats\n\nacme,3\nbeta,4\n",
+        "owner,seats\nacme,none\nbeta,4\n",
+        "owner,Plan for 2027\nacme,gold\nbeta,free\n",
+    ] {
+        assert_eq!(parse(table).unwrap().columns[0].example, "acme", "{table}");
+    }
+}
+
+#[test]
 fn only_a_whole_column_of_plain_values_gets_a_type() {
     for (values, expected) in [
         ("1 -2", "[[1],[-2]]"),

@@ -118,7 +118,7 @@ async fn check_goals(
             // A check of all goals would otherwise send every file with each.
             let lower = text.to_lowercase();
             data.retain(|path, _| {
-                let table = path.strip_prefix("data/").and_then(data::table_name);
+                let table = trued_model::revision::data_file(path).and_then(data::table_name);
                 table.is_some_and(|table| lower.contains(&table))
             });
             let request = CheckGoalRequest { path: file.display().to_string(), text, data };
