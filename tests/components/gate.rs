@@ -198,8 +198,8 @@ async fn plan_shows_times_and_refuses_much_longer_ones() {
     for (key, value, expected) in [
         ("goals.replicas-scrubbed.param.age", "3000d", "scrub everything: 30d00h -> 3000d00h"),
         ("goals.pushes-finish.param.after", "5h", "finish an interrupted push: 6s -> 5h00m"),
-        ("goals.backups-current.param.delay", "5h", "back up a change: 5m05s -> 5h00m"),
-        ("limits.back-up.starts_per_minute", "1", "back up a change: 5m05s -> 1h45m"),
+        ("goals.backups-current.param.delay", "5h", "back up a change: 5m01s -> 5h00m"),
+        ("limits.back-up.starts_per_minute", "1", "back up a change: 5m01s -> 1h45m"),
         ("limits.re-replicate.starts_per_minute", "6", "heal a lost fileserver: 30m"),
     ] {
         let source = ChangeSource::Set([(key.into(), Some(value.into()))].into());

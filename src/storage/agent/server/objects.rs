@@ -16,7 +16,7 @@ use trued_git::io_error::is_transient;
 use trued_model::Timestamp;
 use trued_model::id::RepositoryId;
 use trued_model::wire::read::{InspectResponse, VersionResponse};
-use trued_model::wire::{Manifest, RpcError, RpcErrorCode, calls};
+use trued_model::wire::{Manifest, RpcError, calls};
 use trued_runtime::blocking;
 use trued_runtime::shutdown::failpoint;
 
