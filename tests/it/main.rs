@@ -24,6 +24,7 @@ mod conformance;
 mod content_api;
 mod corruption;
 mod crashes;
+mod dashboards;
 mod database_clock;
 mod demo;
 mod dependencies;

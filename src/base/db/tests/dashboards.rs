@@ -22,7 +22,7 @@ const GRAFANA_DASHBOARDS: [&str; 3] = [
     include_str!("../../../../packaging/grafana/routers.json"),
 ];
 
-/// The title and the query of each SQL panel of the dashboards, with an unbounded time range.
+/// The title and the query of each SQL panel of the dashboards, for the first two minutes of time.
 fn panels() -> BTreeMap<String, String> {
     let boards =
         GRAFANA_DASHBOARDS.map(|board| serde_json::from_str::<serde_json::Value>(board).unwrap());
@@ -30,7 +30,7 @@ fn panels() -> BTreeMap<String, String> {
     for panel in boards.iter().flat_map(|board| board["panels"].as_array().unwrap()) {
         let targets = panel["targets"].as_array().unwrap();
         for text in targets.iter().filter_map(|target| target["rawSql"].as_str()) {
-            let sql = text.replace("$__from", "0").replace("$__to", "9000000000000");
+            let sql = text.replace("$__from", "0").replace("$__to", "120000");
             assert_eq!(found.insert(panel["title"].as_str().unwrap().to_owned(), sql), None);
         }
     }
@@ -85,19 +85,13 @@ const INDEXED_QUERIES: [(&str, &str); 9] = [
         "attempt_history",
     ),
     ("SELECT * FROM repository_redundancy WHERE repository = 'a'", "repositories"),
-    (
-        r"SELECT *
-            FROM repository_redundancy
-           WHERE repository_id IN (SELECT id FROM repositories WHERE miscounted
-                                    UNION SELECT repository_id FROM impaired_repositories)
-           ORDER BY repository_id
-           LIMIT 100",
-        "repositories",
-    ),
+    ("SELECT * FROM impaired_repositories ORDER BY availability LIMIT 100", "repositories"),
 ];
 
 /// The first fileserver has just died, the last is being evacuated, and a repair fails and waits.
-const DAMAGE: [&str; 4] = [
+const DAMAGE: [&str; 5] = [
+    r"INSERT INTO backlog_history (minute, findings, findings_by_goal, bytes_to_copy, sampled_at)
+      VALUES (0, 5, '{}', 500, 0), (60000, 3, '{}', 300, 60000)",
     "UPDATE fileservers SET health = 'offline' WHERE id = 1",
     "UPDATE fileservers SET intent = 'evacuate', drain_since = 1 WHERE id = 6",
     r#"UPDATE findings SET state = 'ready', deferral = '{"why": "no_source"}'"#,
@@ -111,12 +105,15 @@ const DAMAGE: [&str; 4] = [
 ];
 
 /// For each panel, one column and its values after [`DAMAGE`].
-const EXPECTED_ROWS: [(&str, &str, &[&str]); 7] = [
-    ("Wait reasons", "wait_reason || ' ' || findings", &["no_source 1"]),
+const EXPECTED_ROWS: [(&str, &str, &[&str]); 10] = [
+    ("To copy", "bytes_to_copy", &["300"]),
+    ("By goal", "goal || ' ' || findings || ' ' || bytes", &["a 1 100"]),
+    ("Why it waits", "wait_reason || ' ' || findings", &["no_source 1"]),
+    ("The last 31 days", "findings || ' ' || bytes_to_copy", &["5 500"]),
     ("Most urgent findings", "repository", &["stranded"]),
     ("Failed attempts", "repository || ' ' || message", &["stranded failed"]),
-    ("Under- or over-replicated repositories", "repository", &["short", "stranded", "surplus"]),
-    ("Goals", "goal || ' ' || state", &["a unmet"]),
+    ("Repositories that are not healthy", "repository", &["short", "stranded"]),
+    ("Goals that are not met", "goal || ' ' || state", &["a unmet"]),
     (
         "Fileservers by rack",
         "health || ' ' || intent",
