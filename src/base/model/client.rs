@@ -34,6 +34,11 @@ impl Client {
         Self { user: String::new(), address }
     }
 
+    /// Returns the client of the reads that a controller makes for an operator.
+    pub fn controller() -> Self {
+        Self { user: "trued-ui".to_owned(), ..Self::default() }
+    }
+
     /// Encodes the client as `user@address`.
     pub fn to_header(&self) -> String {
         format!("{}@{}", self.user, self.address)

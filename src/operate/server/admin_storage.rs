@@ -38,8 +38,6 @@ use trued_runtime::recovery_key::RecoveryKeys;
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long an agent has to show that it is running. A joining agent waits 15 seconds.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
-/// The user under which agents log and charge those queries.
-const QUERY_USER: &str = "trued-ui";
 
 /// Reaches the agents through a controller's or a worker's push coordinator.
 #[derive(Clone)]
@@ -97,7 +95,7 @@ impl Storage for AgentStorage {
     fn query<'a>(&'a self, name: &'a str, query: ContentQuery) -> BoxFuture<'a, Option<Answer>> {
         Box::pin(async move {
             let route = routing::by_name(&self.coordinator.database, name, name).await.ok()??;
-            let client = Client { user: QUERY_USER.to_owned(), ..Client::default() };
+            let client = Client::controller();
             content::query_any(&self.coordinator.agents, &route, &client, &query, QUERY_TIMEOUT)
                 .await
         })

@@ -103,6 +103,10 @@ impl OperationLog {
     }
 
     fn append(&self, record: OperationRecord) {
+        // An open page of the web UI is not Git traffic.
+        if record.address.is_unspecified() && record.user == Client::controller().user {
+            return;
+        }
         {
             // Reading the clock under the lock keeps the minutes in order.
             let mut minutes = self.minutes.lock();
