@@ -271,7 +271,8 @@ mutation_with_required_reason! {
 pub struct BacklogQuery {
     /// Return only the findings of this goal.
     pub goal: Option<String>,
-    /// Return only findings that involve this fileserver.
+    /// Return only findings that involve this fileserver. Once its replicas no longer count, that
+    /// includes the findings of their repositories.
     pub fileserver: Option<String>,
     /// Return only findings in this state, such as `stuck`.
     pub state: Option<String>,

@@ -522,7 +522,8 @@ async fn lock_by_findings(tx: &mut Tx, ids: &Ids) -> Result<Vec<(i64, i64)>> {
     tx.query(sql).bind(ids).fetch_all().await
 }
 
-/// Defers the ready or waiting findings in `ids`, except `excluded`. Returns the IDs changed.
+/// Defers the findings in `ids` that could start an attempt, except `excluded`. One that a circuit
+/// breaker holds stays held, and waits for `until` once it is released. Returns the IDs changed.
 async fn postpone_findings(
     tx: &mut Tx,
     ids: &Ids,
@@ -532,12 +533,12 @@ async fn postpone_findings(
 ) -> Result<Vec<i64>> {
     let sql = r"/* attempts::defer_findings */
         UPDATE findings
-           SET state = 'waiting',
-               deferral = $2,
+           SET state = CASE WHEN held_by IS NULL THEN 'waiting' ELSE state END,
+               deferral = CASE WHEN held_by IS NULL THEN $2 ELSE deferral END,
                next_at = $3
          WHERE id {IN $1}
            AND id {NOT IN $4}
-           AND state IN ('ready', 'waiting')
+           AND state IN ('ready', 'waiting', 'held')
            AND repair IS NOT NULL
            AND repaired_at IS NULL
         RETURNING id";

@@ -77,6 +77,7 @@ impl BacklogCounts {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BacklogFilter {
     pub goal: Option<String>,
+    /// Once its replicas no longer count, the findings of their repositories match too.
     pub fileserver: Option<String>,
     pub state: Option<FindingState>,
 }
@@ -208,7 +209,16 @@ pub async fn ids(
            WHERE n.id > $5
              AND n.repair IS NOT NULL
              AND ($1 = '' OR n.goal = $1)
-             AND ($2 = '' OR n.fileserver_id = (SELECT id FROM fileservers WHERE name = $2))
+             AND ($2 = ''
+                  OR COALESCE(n.fileserver_id,
+                              (SELECT x.fileserver_id
+                                 FROM replicas x
+                                WHERE x.repository_id = n.repository_id
+                                  AND x.fileserver_id = (SELECT id
+                                                           FROM fileservers
+                                                          WHERE name = $2
+                                                            AND NOT counts_for_replication)))
+                     = (SELECT id FROM fileservers WHERE name = $2))
              AND ($3 = '' OR n.state = $3)
            ORDER BY n.id
            LIMIT $4",
@@ -286,7 +296,16 @@ pub async fn list(
                 LEFT JOIN attempts a ON a.finding_id = n.id
                WHERE n.repair IS NOT NULL
                  AND ($1 = '' OR n.goal = $1)
-                 AND ($2 = '' OR n.fileserver_id = (SELECT id FROM fileservers WHERE name = $2))
+                 AND ($2 = ''
+                      OR COALESCE(n.fileserver_id,
+                                  (SELECT x.fileserver_id
+                                     FROM replicas x
+                                    WHERE x.repository_id = n.repository_id
+                                      AND x.fileserver_id = (SELECT id
+                                                               FROM fileservers
+                                                              WHERE name = $2
+                                                                AND NOT counts_for_replication)))
+                         = (SELECT id FROM fileservers WHERE name = $2))
                  AND ($3 = '' OR n.state = $3)
                  AND n.priority <= $5
                  AND (n.priority < $5 OR n.id > $6)

@@ -10,7 +10,7 @@ use crate::{Database, Result};
 #[derive(Debug, Clone, PartialEq, Eq, sqlx_macros::FromRow)]
 pub struct StoredReplica {
     pub repository_id: RepositoryId,
-    /// Repository name, which is `@ID` for a removed repository.
+    /// Repository name. That of a removed repository may belong to another by now.
     pub repository: String,
     pub state: ReplicaState,
     /// Whether it had the authoritative checksum when it was last seen.

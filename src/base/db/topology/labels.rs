@@ -54,6 +54,23 @@ pub struct Relabelled {
 /// Object ID, key and value.
 type LabelRow = (i64, String, String);
 
+/// Returns up to `limit` repositories with this label and an ID above `after`, in ID order.
+pub async fn repositories_with(
+    db: &Database,
+    key: &str,
+    value: &str,
+    after: RepositoryId,
+    limit: i64,
+) -> Result<Vec<RepositoryId>> {
+    let sql = r"/* labels::repositories_with */
+        SELECT repository_id
+          FROM repository_labels
+         WHERE key = $1 AND value = $2 AND repository_id > $3
+         ORDER BY repository_id
+         LIMIT $4";
+    db.read(sql).bind(key).bind(value).bind(after).bind(limit).scalars().await
+}
+
 /// Returns the labels of these objects by ID, omitting objects without labels.
 pub async fn of(db: &Database, owner: LabelOwner, ids: Vec<i64>) -> Result<BTreeMap<i64, Labels>> {
     let sql = owner.select_sql();

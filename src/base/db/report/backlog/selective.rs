@@ -34,7 +34,7 @@ const IDS_BY_GOAL_SQL: &str = r"/* report::selective::of_goal */
 /// Returns a superset of the IDs that match the filter, or `None` if the filter is not selective.
 pub(crate) async fn shortlist(db: &Database, filter: &BacklogFilter) -> Result<Option<Ids>> {
     let FilterValues { goal, fileserver, .. } = filter.bind_values();
-    if !fileserver.is_empty() {
+    if !fileserver.is_empty() && counts_for_replication(db, fileserver).await? {
         let ids = probe_by_name(db, IDS_BY_FILESERVER_SQL, fileserver).await?;
         if is_complete(&ids) {
             return Ok(Some(Ids(ids)));
@@ -53,6 +53,14 @@ pub(crate) async fn shortlist(db: &Database, filter: &BacklogFilter) -> Result<O
         }
     }
     Ok(None)
+}
+
+async fn counts_for_replication(db: &Database, fileserver: &str) -> Result<bool> {
+    let sql = r"/* report::selective::counts_for_replication */
+        SELECT counts_for_replication
+          FROM fileservers
+         WHERE name = $1";
+    Ok(db.read(sql).bind(fileserver).optional_scalar().await?.unwrap_or(true))
 }
 
 /// Whether a probe returned all its matches, which is the case if it did not reach the limit.
@@ -136,7 +144,16 @@ pub(super) async fn matching_ids(
            AND id > $5
            AND repair IS NOT NULL
            AND ($1 = '' OR goal = $1)
-           AND ($2 = '' OR fileserver_id = (SELECT id FROM fileservers WHERE name = $2))
+           AND ($2 = ''
+                OR COALESCE(findings.fileserver_id,
+                            (SELECT x.fileserver_id
+                               FROM replicas x
+                              WHERE x.repository_id = findings.repository_id
+                                AND x.fileserver_id = (SELECT id
+                                                         FROM fileservers
+                                                        WHERE name = $2
+                                                          AND NOT counts_for_replication)))
+                   = (SELECT id FROM fileservers WHERE name = $2))
            AND ($3 = '' OR state = $3)
          ORDER BY id
          LIMIT $4";
@@ -177,7 +194,16 @@ pub(super) async fn list(
                  WHERE id {IN $7}
                    AND repair IS NOT NULL
                    AND ($1 = '' OR goal = $1)
-                   AND ($2 = '' OR fileserver_id = (SELECT id FROM fileservers WHERE name = $2))
+                   AND ($2 = ''
+                        OR COALESCE(findings.fileserver_id,
+                                    (SELECT x.fileserver_id
+                                       FROM replicas x
+                                      WHERE x.repository_id = findings.repository_id
+                                        AND x.fileserver_id = (SELECT id
+                                                                 FROM fileservers
+                                                                WHERE name = $2
+                                                                  AND NOT counts_for_replication)))
+                           = (SELECT id FROM fileservers WHERE name = $2))
                    AND ($3 = '' OR state = $3)
                    AND (priority < $5 OR priority = $5 AND id > $6)
                  ORDER BY -priority, id
