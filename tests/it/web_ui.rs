@@ -5,6 +5,8 @@
 //! `script/test --all` installs them when it can.
 
 mod editor;
+mod links;
+mod live;
 mod overview;
 
 use serde_json::{Value, json};
@@ -24,7 +26,14 @@ const HOSTILE_NAME: &str = "<img src=x onerror=alert(1)>";
 
 /// Error pages and form responses: name, start path, script that submits the form, and expected
 /// heading.
-const RESULT_PAGES: [(&str, &str, &str, &str); 4] = [
+const RESULT_PAGES: [(&str, &str, &str, &str); 5] = [
+    (
+        "problem-form",
+        "/policy",
+        "for (const id of ['name', 'value', 'reason']) document.getElementById(id).value = '<i>'; \
+         document.querySelector('main form button').click();",
+        "Invalid request",
+    ),
     ("problem", "/goals/nothing", "", "Not found"),
     (
         "confirm",
@@ -220,23 +229,22 @@ fn assert_search_and_sorting_work(browser: &Browser, base: &str) {
     browser.run(
         "const box = document.querySelector('[name=q]'); box.value = 'fir'; box.form.submit();",
     );
-    browser.wait_for("document.querySelector('main a[href=\"/repositories/first\"]')");
+    browser.wait_for("document.querySelector('main a[href^=\"/repositories/\"]').text === 'first'");
 
     browser.open(&format!("{base}/fileservers"));
     browser.run(
         "const button = document.querySelector('button.sort'); \
          button.focus(); button.click(); button.click(); \
-         document.querySelector('table').id = 'before-refresh'; \
+         document.querySelector('table').dataset.old = ''; \
          document.dispatchEvent(new Event('visibilitychange'));",
     );
-    browser.wait_for("!document.querySelector('#before-refresh')");
+    browser.wait_for("!document.querySelector('[data-old]')");
     let state = browser.run(
         "const cells = document.querySelector('tbody').querySelectorAll('th'); \
          return [Array.from(cells, (cell) => cell.innerText), \
-         document.activeElement.textContent, document.querySelector('.sorted').textContent]",
+         document.activeElement.textContent, document.activeElement.parentElement.ariaSort]",
     );
-    let note = "The 4 rows shown are sorted by Name, descending.";
-    assert_eq!(state, json!([["fs-4", "fs-3", "fs-2", "fs-1"], "Name", note]));
+    assert_eq!(state, json!([["fs-4", "fs-3", "fs-2", "fs-1"], "Name", "descending"]));
 
     for ascending in [
         ["≥ 900", "1,000", "20,000", ""],
@@ -288,6 +296,7 @@ fn every_page_passes_browser_checks() {
         ("repository-markup", "/repositories/%3Cimg%20src%3Dx%20onerror%3Dalert(1)%3E"),
         ("search", "/search?q=f"),
         ("policy", "/policy"),
+        ("events", "/events"),
         ("audit", "/audit"),
         ("help", "/help"),
         ("runbook", "/help/runbook/GOAL_BROKEN"),
@@ -324,11 +333,11 @@ fn every_page_passes_browser_checks() {
         browser.run(submit_script);
         browser.wait_for(&format!("document.querySelector('h1').innerText === '{heading}'"));
         problems.extend(check_page(&browser, name));
-        // The browser logs the expected 404 itself.
+        // The browser logs the expected status itself.
         let logged = browser
             .console_messages()
             .into_iter()
-            .filter(|item| name != "problem" || !item.contains("404"));
+            .filter(|item| !name.starts_with("problem") || !item.contains("status of 40"));
         problems.extend(logged.map(|item| format!("{name}: console message {item}")));
     }
     problems.extend(check_editor(&browser, &up));

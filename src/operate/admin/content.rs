@@ -18,6 +18,7 @@ pub mod refs;
 pub mod removals;
 pub mod repositories;
 pub mod rewind;
+pub mod search;
 pub(crate) mod strict_rules;
 mod upload_body;
 

@@ -110,7 +110,7 @@ pub async fn add(
     }
     if definitions.hinders_healing(&effect) && until.is_none_or(|until| until.since(now) > DAY) {
         check_role(&operator, OperatorRole::Admin).map_err(|error| {
-            error.hint("an operator may pause or slow healing or backups for a day: use --for 1d")
+            error.hint("an operator may pause or slow healing or backups for at most a day")
         })?;
     }
 

@@ -25,6 +25,7 @@ pub async fn style() -> impl IntoResponse {
 pub async fn script() -> impl IntoResponse {
     // The uPlot files are unmodified copies from its npm package.
     let text = concat!(
+        include_str!("ui/assets/sorting.js"),
         include_str!("ui/assets/pages.js"),
         "/*! uPlot 1.6.32\n",
         include_str!("ui/assets/uplot-1.6.32/LICENSE"),

@@ -19,7 +19,7 @@
 
 mod body;
 pub mod csrf;
-mod input;
+pub(crate) mod input;
 pub mod session;
 mod single_sign_on;
 
@@ -122,15 +122,19 @@ pub async fn authenticate(State(api): State<ApiState>, request: Request, next: N
     };
 
     let form_token = auth_method.form_token(&api, &operator);
-    let (mut request, _memory) = match input::check_user(request, &operator, &form_token).await {
-        Ok(checked) => checked,
-        Err(problem) => return problem.into_response(),
-    };
-
     let logged_in = matches!(auth_method, AuthMethod::Cookie(_));
-    request.extensions_mut().insert(operator.clone());
-    request.extensions_mut().insert(UiUser { operator, form_token, logged_in });
-    next.run(request).await
+    let user = UiUser { operator, form_token, logged_in };
+    let mut response = match input::check_user(request, &user.operator, &user.form_token).await {
+        Ok((mut request, _memory)) => {
+            request.extensions_mut().insert(user.operator.clone());
+            request.extensions_mut().insert(user.clone());
+            next.run(request).await
+        }
+        Err(problem) => problem.into_response(),
+    };
+    // For the page that shows an error.
+    response.extensions_mut().insert(user);
+    response
 }
 
 /// Makes a request's body fail once its token or session is no longer valid. Otherwise a client
@@ -265,10 +269,11 @@ fn is_local_probe(request: &Request) -> bool {
 /// Responds to an unauthenticated request: a login redirect for browsers, otherwise 401.
 fn unauthenticated_response(request: &Request) -> Response {
     let uri = request.uri();
-    if *request.method() == Method::GET
-        && !uri.path().starts_with("/api/")
-        && accepts_html(request.headers())
-    {
+    if !uri.path().starts_with("/api/") && accepts_html(request.headers()) {
+        if *request.method() != Method::GET {
+            return ApiError::unauthorized("your session has ended; nothing was changed")
+                .into_response();
+        }
         let next = uri.path_and_query().map_or("/", |path| path.as_str());
         let next = percent_encoding::utf8_percent_encode(next, percent_encoding::NON_ALPHANUMERIC);
         return Redirect::to(&format!("/login?next={next}")).into_response();

@@ -54,6 +54,7 @@ pub fn router(api: ApiState) -> Router {
         .layer(from_fn_with_state(api.clone(), auth::authenticate))
         .layer(from_fn(auth::log_denials))
         .layer(from_fn(retry::retry_reads))
+        .layer(from_fn(ui::typed_form::keep))
         .layer(from_fn(ui::security_headers::apply))
         .layer(DefaultBodyLimit::max(MAX_BODY_BYTES))
         .with_state(api)

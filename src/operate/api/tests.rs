@@ -40,6 +40,7 @@ mod connection_loss;
 mod doubles;
 mod dry_runs;
 mod exceptions;
+mod forms;
 mod gate;
 mod hostile;
 mod imports;

@@ -9,9 +9,11 @@ mod attempts;
 mod audit;
 mod backlog;
 mod bulk;
+mod causes;
 mod chart;
 mod components;
 mod editor;
+mod events;
 mod exceptions;
 mod fileserver;
 mod filters;
@@ -25,11 +27,13 @@ mod login;
 mod outcome;
 mod overview;
 mod policy;
+mod problem;
 mod repositories;
 mod revisions;
 mod search;
 pub mod security_headers;
 mod traffic;
+pub mod typed_form;
 
 use super::state::ApiState;
 use super::{assets, auth};
@@ -58,6 +62,7 @@ pub fn routes() -> Router<ApiState> {
         .route("/repositories/{name}", get(repositories::show))
         .route("/search", get(search::show))
         .route("/policy", get(policy::show))
+        .route("/events", get(events::list))
         .route("/audit", get(audit::list))
         .route("/help", get(help::index))
         .route("/help/{*page}", get(help::show))

@@ -51,10 +51,10 @@ pub fn assert_new_fleet_is_not_blank(browser: &Browser, up: &LocalFleet, base: &
             && shown["charts"] == 4
     });
     browser.run(
-        "document.querySelector('.chart').id = 'before-refresh'; \
+        "document.querySelector('.chart').dataset.old = ''; \
          document.dispatchEvent(new Event('visibilitychange'));",
     );
-    browser.wait_for("!document.querySelector('#before-refresh')");
+    browser.wait_for("!document.querySelector('[data-old]')");
     assert_eq!(browser.run(FIRST_SCREEN)["charts"], 4);
     assert_eq!(browser.console_messages(), Vec::<String>::new());
     browser.open(&format!("{base}/traffic"));

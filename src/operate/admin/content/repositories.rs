@@ -68,7 +68,7 @@ pub(super) async fn summarize(
 }
 
 /// Returns a page of repositories, and the cursor of the next page if there may be one.
-async fn read_page(
+pub(super) async fn read_page(
     admin: &Admin,
     query: &RepositoryQuery,
 ) -> Result<(Vec<Repository>, Option<String>), AdminError> {

@@ -303,7 +303,11 @@ pub async fn ensure_retirable(admin: &Admin, fileserver: &Fileserver) -> Result<
         return Ok(());
     }
     let name = &fileserver.name;
-    let hint = format!("trued fileserver evacuate {name} --watch, then retire it");
+    let hint = if fileserver.health == Health::Offline {
+        format!("if it will never return, run trued fileserver lost {name}, then retire it")
+    } else {
+        format!("trued fileserver evacuate {name} --watch, then retire it")
+    };
     let replicas = format_count(replica_count, "replica");
     Err(AdminError::unsafe_now(format!("fileserver {name} still stores {replicas}")).hint(hint))
 }

@@ -19,7 +19,7 @@ use trued_model::humanize::{format_count, format_list};
 use trued_model::keyword::UnknownKeyword;
 use trued_revisions::Definitions;
 
-const MAX_PAGE_SIZE: i64 = 10_000;
+pub const MAX_PAGE_SIZE: i64 = 10_000;
 
 /// Maximum number of goals named in a message; the rest are counted.
 const MAX_NAMES: usize = 3;
@@ -152,6 +152,32 @@ pub async fn list(admin: &Admin, query: BacklogQuery) -> Result<BacklogList, Adm
     };
 
     Ok(BacklogList { findings, more: next.is_some(), next, note })
+}
+
+/// The number of findings that match a filter.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct BacklogSize {
+    pub findings: i64,
+    pub is_lower_bound: bool,
+}
+
+/// Counts all pages of [`list`].
+pub async fn count(admin: &Admin, query: &BacklogQuery) -> Result<BacklogSize, AdminError> {
+    let filter = database_filter(admin, query).await?;
+    let ids = report::backlog::ids(&admin.db, &filter, 0, MAX_PAGE_SIZE).await?;
+    let findings = i64::try_from(ids.len()).unwrap_or(MAX_PAGE_SIZE);
+    let is_lower_bound = findings == MAX_PAGE_SIZE;
+    if !is_lower_bound || filter.fileserver.is_some() {
+        return Ok(BacklogSize { findings, is_lower_bound });
+    }
+    let counts = admin.snapshot.backlog(&admin.db).await?;
+    let matching = counts.goals.iter().filter(|entry| {
+        filter.goal.as_ref().is_none_or(|goal| *goal == entry.goal)
+            && filter.state.is_none_or(|state| state == entry.state)
+    });
+    // The shared counts may be some seconds old.
+    let counted: i64 = matching.map(|entry| entry.count).sum();
+    Ok(BacklogSize { findings: counted.max(findings), is_lower_bound: counted < findings })
 }
 
 /// Returns up to `limit` open findings of a goal with their evidence, including report-only ones.

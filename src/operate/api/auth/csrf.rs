@@ -77,7 +77,7 @@ async fn verify_form_token(request: Request, token: &str) -> Result<Request, Api
         return Err(ApiError::forbidden(
             "the form's CSRF token is missing or invalid; nothing was changed",
         )
-        .hint("reload the page and submit the form again"));
+        .hint("if you have logged in again since you opened the form, submit it once more"));
     }
     Ok(Request::from_parts(parts, Body::from(bytes)))
 }

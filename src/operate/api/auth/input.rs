@@ -14,7 +14,7 @@ use trued_runtime::listener::ClientAddress;
 use trued_runtime::memory::{Account, Reservation};
 
 /// Checks the body of a request that needs no authentication.
-pub(super) async fn check_public(request: Request) -> Result<(Request, Reservation), ApiError> {
+pub(crate) async fn check_public(request: Request) -> Result<(Request, Reservation), ApiError> {
     let mut memory = connection_account(&request).empty();
     let request = buffer_and_validate(request, BodyDeadline::default(), &mut memory).await?;
     Ok((request, memory))

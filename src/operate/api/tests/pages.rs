@@ -51,7 +51,7 @@ async fn unmet_goal_needs_attention_only_if_its_severity_is_high() {
         super::reporting::merge(&fixture, &goal, 1).await;
         let page = get(&fixture, "/").await;
         assert_eq!(page.contains("Attention needed"), warns, "{page}");
-        assert_eq!(page.contains("unmet goals: small"), warns, "{page}");
+        assert_eq!(page.contains("unmet goals: <a href=\"/goals/small\">"), warns, "{page}");
         assert!(!page.contains("in progress"), "{page}");
         fixture.scratch.close().await;
     }
@@ -94,11 +94,20 @@ async fn search_finds_every_kind_and_is_bounded() {
         assert_eq!(search("suffice").await, ["copies-suffice"]);
         assert_eq!(search("edge").await, ["edge-router"]);
         assert_eq!(search("crowd").await.len(), 20);
-        for text in ["", "%01", "%25", "rowd", "%3Cb%3E"] {
+        assert_eq!(search("OWD/30").await, ["crowd/30"]);
+        assert_eq!(search("Crowd/30.git").await, ["crowd/30"]);
+        for label in [
+            "INSERT INTO repository_labels VALUES (7, 'tier', 'gold'), (8, 'tier', 'tin')",
+            "INSERT INTO fileserver_labels SELECT id, 'tier', 'gold' FROM fileservers WHERE name = 'fs-2'",
+        ] {
+            trued_db::testing::query(db, label).execute().await.unwrap();
+        }
+        assert_eq!(search("tier%3Dgold").await, ["crowd/7", "fs-2"]);
+        for text in ["", "%01", "%25", "crow_", "%3Cb%3E"] {
             assert!(search(text).await.is_empty(), "{text}");
         }
         let page = get(&fixture, "/search?q=crowd").await;
-        assert!(page.contains("after=crowd%2F27\">More repositories"), "{page}");
+        assert!(page.contains("after=crowd%2F27\">More results"), "{page}");
         // The list continues even if the prefix is a repository's whole name.
         let rest = get(&fixture, "/repositories?name=crowd/2&after=crowd/27").await;
         assert!(rest.contains(">crowd/28<") && !rest.contains(">crowd/3<"), "{rest}");
@@ -218,6 +227,35 @@ async fn backlog_is_grouped_by_cause_and_bounded() {
         assert_eq!(rows.len(), 2, "{rows:?}");
         assert!(rows[0].contains(">50 findings") && rows[0].contains("state=stuck"), "{rows:?}");
         assert!(rows[1].contains(">250 findings"), "{rows:?}");
+        fixture.scratch.close().await;
+    }
+}
+
+#[tokio::test]
+async fn backlog_is_counted_sorted_and_filtered_beyond_its_page() {
+    for mut fixture in fixtures().await {
+        install_goal(&mut fixture).await;
+        let db = &fixture.api.admin.db;
+        SyntheticBacklog { fileservers: 3, open: 240, due: 240 }.fill(db).await.unwrap();
+        let execute = async |sql| trued_db::testing::query(db, sql).execute().await.unwrap();
+        execute("UPDATE findings SET tries = 9 WHERE repository_id = 233").await;
+        let page = get(&fixture, "/backlog?sort=-failures").await;
+        let first = section(&page, "findings").split("<th scope=\"row\">").nth(1).unwrap();
+        assert!(page.contains("100 of 240, all sorted") && first.contains(">crowd/233<"), "{page}");
+        assert!(get(&fixture, "/backlog?sort=goal&after=200").await.contains("40 of 240"));
+
+        let page = get(&fixture, "/backlog?after=0.999999").await;
+        assert!(page.contains("Earlier pages have 240.") && page.contains("First page"), "{page}");
+        let page = get(&fixture, "/backlog?fileserver=fs-99").await;
+        assert!(page.contains("not found") && page.contains("value=\"fs-99\""), "{page}");
+
+        // Each fileserver stores two of every three repositories.
+        assert!(get(&fixture, "/backlog?fileserver=fs-1").await.contains("No findings match"));
+        execute("UPDATE fileservers SET counts_for_replication = FALSE WHERE name = 'fs-1'").await;
+        for filter in ["", "&goal=copies-suffice"] {
+            let page = get(&fixture, &format!("/backlog?fileserver=fs-1{filter}")).await;
+            assert!(page.contains("100 of 160,"), "{page}");
+        }
         fixture.scratch.close().await;
     }
 }

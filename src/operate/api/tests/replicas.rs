@@ -41,14 +41,20 @@ async fn replica_on_unavailable_fileserver_is_not_healthy() {
         fixture.add_fileservers(3).await;
         import_repository(&fixture, "a").await;
         let (_, page) = fixture.send("GET", "/repositories/a", None).await;
-        assert!(page.as_str().unwrap().contains("3 of 3 replicas are healthy"), "{page}");
+        assert!(
+            page.as_str().unwrap().contains("3 healthy replicas, with a replication factor of 3"),
+            "{page}"
+        );
         let stored = get(&fixture, "/fileservers/fs-1").await;
         assert!(section(&stored, "replicas").contains("state good"), "{stored}");
         set_health(&fixture, "fs-1", Health::Offline, true, None).await;
         set_health(&fixture, "fs-2", Health::Online, true, Some(Timestamp::from_millis(1))).await;
         set_health(&fixture, "fs-3", Health::Online, false, None).await;
         let (_, page) = fixture.send("GET", "/repositories/a", None).await;
-        assert!(page.as_str().unwrap().contains("0 of 3 replicas are healthy"), "{page}");
+        assert!(
+            page.as_str().unwrap().contains("0 healthy replicas, with a replication factor of 3"),
+            "{page}"
+        );
         let (_, details) = fixture.send("GET", "/api/v1/repositories/a", None).await;
         let reasons: Vec<_> =
             (0..3_usize).map(|at| details["replicas"][at]["excluded_reason"].clone()).collect();

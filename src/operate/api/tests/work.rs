@@ -154,46 +154,6 @@ async fn bulk_retry_ignores_later_failures() {
 }
 
 #[tokio::test]
-async fn ui_bulk_action_applies_only_to_previewed_findings() {
-    let fixture = fixture().await;
-    fixture.scratch.add_failed_findings(1, 10_000).await.unwrap();
-    let form_token = super::super::auth::csrf::derive_token(&fixture.api.admin.checksum_key.secret);
-    let send = async |confirmed: String| {
-        let form = format!(
-            "form_token={form_token}&goal=copies-suffice&verb=retry&reason=back{confirmed}"
-        );
-        let request = Request::post("/backlog/bulk").extension(loopback_peer());
-        let request = request.header("content-type", "application/x-www-form-urlencoded");
-        let response = router(fixture.api.clone())
-            .oneshot(request.body(Body::from(form)).unwrap())
-            .await
-            .unwrap();
-        String::from_utf8(to_bytes(response.into_body(), 1 << 20).await.unwrap().to_vec()).unwrap()
-    };
-    let counted = |page: &str| {
-        let field = page.split("name=\"counted\" value=\"").nth(1).expect(page);
-        field.split('"').next().unwrap().to_owned()
-    };
-    let preview = send(String::new()).await;
-    assert!(preview.contains("10,000 findings match"), "{preview}");
-    fixture.scratch.add_failed_findings(10_001, 10_050).await.unwrap();
-    let others = send(format!("&counted={}&confirm=10000", counted(&preview))).await;
-    assert!(
-        others.contains(
-            "The matching findings have changed; nothing was applied. 10,050 findings match"
-        ),
-        "{others}"
-    );
-    let wrong = send(format!("&counted={}&confirm=10000", counted(&others))).await;
-    assert!(wrong.contains("10,050 findings match"), "the typed count is wrong: {wrong}");
-    let (_, audit) = fixture.send("GET", "/api/v1/audit", None).await;
-    assert_eq!(audit["changes"], json!([]), "nothing was changed yet");
-    let done = send(format!("&counted={}&confirm=10050", counted(&others))).await;
-    assert!(done.contains("10,050 of ") && done.contains("retried"), "{done}");
-    fixture.scratch.close().await;
-}
-
-#[tokio::test]
 async fn goal_overridden_to_observe_mode_has_no_estimate() {
     let mut fixture = fixture().await;
     fixture.install(&[]).await;

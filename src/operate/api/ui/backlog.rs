@@ -1,21 +1,25 @@
 //! The backlog page. The filter is kept in the URL.
 
+mod order;
+
 use super::attempts::AttemptPanels;
 use super::filters;
 use super::layout::{PageLayout, PageResult, non_empty, page, url_with_query};
 use crate::auth::UiUser;
 use askama::Template;
 use axum::extract::{Query, State};
+use order::Order;
 use serde::Deserialize;
-use trued_admin::Admin;
+use trued_admin::reconciliation::backlog::BacklogSize;
 use trued_admin::reconciliation::causes::{self, BacklogCause};
 use trued_admin::reconciliation::{backlog, goals};
+use trued_admin::{Admin, AdminError, ErrorKind};
 use trued_api_types::{BacklogList, BacklogQuery};
 use trued_model::Timestamp;
 use trued_model::finding::FindingState;
-use trued_model::humanize::format_count;
+use trued_model::humanize::{format_count, format_number};
 
-const PAGE_SIZE: i64 = 100;
+const PAGE_SIZE: u16 = 100;
 const MAX_CAUSES_SHOWN: usize = 20;
 
 /// Finding states, ordered by how much operator attention they need.
@@ -37,6 +41,8 @@ pub struct BacklogParams {
     pub fileserver: String,
     /// Pagination cursor.
     pub after: String,
+    /// A column, after `-` for the descending order. Empty for the order of urgency.
+    pub sort: String,
 }
 
 impl BacklogParams {
@@ -50,7 +56,7 @@ impl BacklogParams {
             fileserver: non_empty(&self.fileserver),
             state: non_empty(&self.state),
             limit: None,
-            after: non_empty(&self.after),
+            after: None,
         }
     }
 
@@ -65,16 +71,31 @@ impl BacklogParams {
 struct BacklogPage {
     layout: PageLayout,
     now: Timestamp,
-    causes: Vec<BacklogCause>,
-    causes_caption: String,
-    caption: String,
     goals: Vec<String>,
     states: &'static [&'static str],
-    next: Option<String>,
     query: BacklogParams,
-    list: BacklogList,
+    /// The error says what is wrong with the filter.
+    matches: Result<Matches, String>,
     /// `None` under a filter, which does not apply to attempts.
     attempts: Option<AttemptPanels>,
+}
+
+/// The findings that pass the filter.
+struct Matches {
+    size: BacklogSize,
+    causes: Vec<BacklogCause>,
+    causes_caption: String,
+    /// One page of them.
+    list: BacklogList,
+}
+
+/// The heading of a column, which links to its next order.
+struct Heading {
+    title: &'static str,
+    is_number: bool,
+    /// The value of `aria-sort`.
+    direction: Option<&'static str>,
+    url: String,
 }
 
 impl BacklogPage {
@@ -87,50 +108,91 @@ impl BacklogPage {
         ];
         url_with_query("/backlog", &filter)
     }
+
+    fn url(&self, sort: &str, after: &str) -> String {
+        let [goal, state, fileserver] = self.query.pairs();
+        url_with_query("/backlog", &[goal, state, fileserver, ("sort", sort), ("after", after)])
+    }
+
+    fn page_url(&self, after: &str) -> String {
+        self.url(&self.query.sort, after)
+    }
+
+    fn headings(&self) -> Vec<Heading> {
+        let current = Order::parse(&self.query.sort);
+        let heading = |column: &'static order::Column| {
+            let own = current.filter(|order| order.column.name == column.name);
+            let (direction, next) = match own.map(|order| order.is_descending) {
+                None => (None, column.name.to_owned()),
+                Some(false) => (Some("ascending"), format!("-{}", column.name)),
+                Some(true) => (Some("descending"), String::new()),
+            };
+            let url = self.url(&next, "");
+            Heading { title: column.title, is_number: column.is_number, direction, url }
+        };
+        order::COLUMNS.iter().map(heading).collect()
+    }
+
+    fn caption(&self, matches: &Matches) -> String {
+        let BacklogSize { findings, is_lower_bound } = matches.size;
+        let at_least = if is_lower_bound { "at least " } else { "" };
+        let shown = matches.list.findings.len();
+        let total = format!("{shown} of {at_least}{}", format_number(findings));
+        match Order::parse(&self.query.sort) {
+            None => format!("{total}, most urgent first"),
+            Some(_) if is_lower_bound || findings > backlog::MAX_PAGE_SIZE => format!(
+                "{total}. Only the {} most urgent are sorted; a filter narrows them down",
+                format_number(backlog::MAX_PAGE_SIZE)
+            ),
+            Some(order) => format!("{total}, all sorted by {}", order.column.name),
+        }
+    }
 }
 
-/// `GET /backlog?goal=&state=&fileserver=&after=`
+/// `GET /backlog?goal=&state=&fileserver=&sort=&after=`
 pub async fn list(
     State(admin): State<Admin>,
     user: UiUser,
-    Query(params): Query<BacklogParams>,
+    Query(mut params): Query<BacklogParams>,
 ) -> PageResult {
-    let now = admin.db.now().await?;
-    let goals = goals::list(&admin).await?.goals;
-    let query = BacklogQuery { limit: Some(PAGE_SIZE), ..params.to_query() };
-    let list = backlog::list(&admin, query).await?;
-
-    let mut causes = causes::list(&admin, &params.to_query()).await?;
-    let mut causes_caption = format_count(causes.len(), "cause");
-    if causes.len() > MAX_CAUSES_SHOWN {
-        causes_caption = format!("The first {MAX_CAUSES_SHOWN} of {causes_caption}");
-        causes.truncate(MAX_CAUSES_SHOWN);
-    }
-
-    let more = if list.more { ", more on the next page" } else { "" };
-    let caption = format!("{}{more}", format_count(list.findings.len(), "finding"));
+    params.fileserver = params.fileserver.trim().to_owned();
+    let matches = match load_matches(&admin, &params).await {
+        Err(error) if error.kind == ErrorKind::NotFound => Err(error.message),
+        matches => Ok(matches?),
+    };
     // The backlog lists only findings that need a repair.
-    let goals_with_repair = goals.into_iter().filter(|details| details.repair.is_some());
-    let [goal, state, fileserver] = params.pairs();
-    let next = list
-        .next
-        .as_ref()
-        .map(|after| url_with_query("/backlog", &[goal, state, fileserver, ("after", after)]));
-
+    let goals = goals::list(&admin).await?.goals.into_iter();
+    let goals = goals.filter(|goal| goal.repair.is_some() || goal.row.name == params.goal);
     let attempts =
         if params.has_filter() { None } else { Some(AttemptPanels::load(&admin).await?) };
 
     page(&BacklogPage {
         layout: PageLayout::new("/backlog", &user),
-        now,
-        causes,
-        causes_caption,
-        caption,
-        goals: goals_with_repair.map(|details| details.row.name).collect(),
+        now: admin.db.now().await?,
+        goals: goals.map(|goal| goal.row.name).collect(),
         states: STATES,
-        next,
         query: params,
-        list,
+        matches,
         attempts,
     })
+}
+
+async fn load_matches(admin: &Admin, params: &BacklogParams) -> Result<Matches, AdminError> {
+    let list = if let Some(order) = Order::parse(&params.sort) {
+        let query = BacklogQuery { limit: Some(backlog::MAX_PAGE_SIZE), ..params.to_query() };
+        order.page(backlog::list(admin, query).await?, &params.after, PAGE_SIZE.into())
+    } else {
+        let after = non_empty(&params.after);
+        let query = BacklogQuery { limit: Some(PAGE_SIZE.into()), after, ..params.to_query() };
+        backlog::list(admin, query).await?
+    };
+
+    let mut causes = causes::list(admin, &params.to_query()).await?;
+    let mut causes_caption = format_count(causes.len(), "cause");
+    if causes.len() > MAX_CAUSES_SHOWN {
+        causes_caption = format!("The first {MAX_CAUSES_SHOWN} of {causes_caption}");
+        causes.truncate(MAX_CAUSES_SHOWN);
+    }
+    let size = backlog::count(admin, &params.to_query()).await?;
+    Ok(Matches { size, causes, causes_caption, list })
 }

@@ -1,7 +1,7 @@
-//! Bulk actions on findings: preview the count, then apply the action to exactly those findings.
+//! Bulk actions on findings: preview the count, then apply the action to those that remain.
 //!
-//! The confirmation carries the count and a digest of the IDs. If the filter matches a different
-//! set by then, nothing is changed and a new preview is shown.
+//! The confirmation carries the count and the highest ID, which excludes every later finding. If
+//! more findings match by then, nothing is changed and a new preview is shown.
 
 use super::backlog::BacklogParams;
 use super::layout::{PageResult, url_with_query};
@@ -31,9 +31,10 @@ pub struct BulkForm {
     state: String,
     fileserver: String,
     /// The count that the user typed to confirm.
-    confirm: String,
-    /// Digest of the previewed finding IDs.
-    counted: String,
+    confirm: Option<String>,
+    /// The number of findings in the preview, and the highest of their IDs.
+    counted: usize,
+    last_id: i64,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -74,7 +75,8 @@ impl BulkAction {
     const fn no_change_text(self) -> &'static str {
         match self {
             Self::Retry => "no matching finding was stuck or backing off",
-            Self::Cancel | Self::Bump => "no matching finding was still open",
+            Self::Cancel => "no matching finding had an attempt, or could start one",
+            Self::Bump => "no matching finding was still open",
         }
     }
 }
@@ -121,17 +123,19 @@ async fn submit_for_filter(
         goal: form.goal.clone(),
         state: form.state.clone(),
         fileserver: form.fileserver.clone(),
-        after: String::new(),
+        ..BacklogParams::default()
     };
-    let ids = matching_ids(admin, &filter).await?;
-    let digest = digest(&ids);
+    let mut ids = matching_ids(admin, &filter).await?;
     let back = BackLink::new(url_with_query("/backlog", &filter.pairs()), "the backlog");
 
     // The preview shows the count with thousands separators, which the user may copy.
-    let typed: String = form.confirm.chars().filter(char::is_ascii_digit).collect();
-    let is_confirmed = form.counted == digest && typed == ids.len().to_string();
-    if !is_confirmed && !ids.is_empty() {
-        return preview(user, action, form, ids.len(), digest, back);
+    let typed = form.confirm.as_ref().map(|typed| typed.trim().replace(',', ""));
+    let is_typed_right = typed.is_some_and(|typed| typed == form.counted.to_string());
+    let remaining = ids.partition_point(|id| *id <= form.last_id);
+    if is_typed_right && remaining <= form.counted {
+        ids.truncate(remaining);
+    } else if !ids.is_empty() {
+        return preview(user, action, form, is_typed_right, &ids, back);
     }
 
     let filter_text = filter.pairs().map(|(name, value)| format!("{name}={value}")).join(" ");
@@ -145,39 +149,37 @@ async fn submit_for_filter(
     done(user, ChangeResponse { message, changed: affected > 0 }, back)
 }
 
-/// Asks the user to confirm the action for `count` findings, whose IDs have this `digest`.
+/// Asks the user to confirm the action for these findings.
 fn preview(
     user: &UiUser,
     action: BulkAction,
     form: BulkForm,
-    count: usize,
-    digest: String,
+    was_confirmed: bool,
+    ids: &[i64],
     back: BackLink,
 ) -> PageResult {
-    let notice = if form.counted.is_empty() || form.counted == digest {
-        ""
-    } else {
-        "The matching findings have changed; nothing was applied. "
-    };
-    let message =
-        format!("{notice}{} {}.", format_number(as_i64(count as u64)), action.preview_text());
+    let notice = if was_confirmed { "More findings match now; nothing was applied. " } else { "" };
+    let count = format_number(as_i64(ids.len() as u64));
     let confirmation = ConfirmationForm {
         action: "/backlog/bulk".into(),
         verb: "Apply",
-        confirm: count.to_string(),
+        confirm: ids.len().to_string(),
+        mistyped: form.confirm.filter(|_| !was_confirmed),
         fields: vec![
             ("verb", form.verb),
             ("reason", form.reason),
             ("goal", form.goal),
             ("state", form.state),
             ("fileserver", form.fileserver),
-            ("counted", digest),
+            ("counted", ids.len().to_string()),
+            ("last_id", ids.last().copied().unwrap_or_default().to_string()),
         ],
     };
+    let message = format!("{notice}{count} {}.", action.preview_text());
     render_confirmation(user, message, confirmation, back)
 }
 
-/// Returns the IDs of all findings that match the filter.
+/// Returns the IDs of all findings that match the filter, in ascending order.
 async fn matching_ids(admin: &Admin, filter: &BacklogParams) -> Result<Vec<i64>, ApiError> {
     let mut all = Vec::new();
     let mut after = None;
@@ -216,14 +218,6 @@ async fn apply_in_batches(
         affected += response.moved;
     }
     Ok(affected)
-}
-
-fn digest(ids: &[i64]) -> String {
-    let mut hasher = blake3::Hasher::new();
-    for id in ids {
-        hasher.update(&id.to_le_bytes());
-    }
-    hasher.finalize().to_hex().to_string()
 }
 
 fn as_i64(count: u64) -> i64 {

@@ -165,12 +165,23 @@ async fn plan_draft(
 }
 
 /// `POST /editor/download`
-pub async fn download(Form(draft): Form<GoalFile>) -> Result<Response, ApiError> {
-    if !draft.has_valid_name() {
-        return Err(ApiError::bad_request(INVALID_NAME));
+pub async fn download(
+    State(admin): State<Admin>,
+    user: UiUser,
+    Form(draft): Form<GoalFile>,
+) -> Response {
+    if let Some(response) = attachment(&draft) {
+        return response;
     }
+    let problem = Some(INVALID_NAME.to_owned());
+    page(&EditorPage { problem, ..EditorPage::new(&admin, &user, draft).await }).into_response()
+}
+
+/// Returns `None` if the name is invalid.
+fn attachment(draft: &GoalFile) -> Option<Response> {
     let disposition = format!("attachment; filename=\"{}\"", draft.file);
-    Ok(([(header::CONTENT_DISPOSITION, disposition)], draft.unix_text()).into_response())
+    let headers = [(header::CONTENT_DISPOSITION, disposition)];
+    draft.has_valid_name().then(|| (headers, draft.unix_text()).into_response())
 }
 
 #[cfg(test)]
@@ -179,14 +190,14 @@ mod tests {
 
     #[tokio::test]
     async fn download_has_unix_line_endings_and_a_safe_name() {
-        let draft = |file: &str| Form(GoalFile { file: file.into(), text: "a\r\nb".into() });
-        let Ok(response) = download(draft("x.postgres.sql")).await else { panic!("rejected") };
+        let draft = |file: &str| GoalFile { file: file.into(), text: "a\r\nb".into() };
+        let response = attachment(&draft("x.postgres.sql")).unwrap();
         let disposition = &response.headers()[header::CONTENT_DISPOSITION];
         assert_eq!(disposition, "attachment; filename=\"x.postgres.sql\"");
         assert_eq!(axum::body::to_bytes(response.into_body(), 100).await.unwrap(), "a\nb\n");
 
         for file in ["", "x", "x.html", "../x.sql", "x\".sql", "x\r\n.sql"] {
-            assert!(download(draft(file)).await.is_err(), "{file:?}");
+            assert!(attachment(&draft(file)).is_none(), "{file:?}");
         }
     }
 }

@@ -11,17 +11,18 @@ use askama::Template;
 use axum::Form;
 use axum::extract::{Path, Query, State};
 use serde::Deserialize;
+use trued_admin::fleet::drains;
 use trued_admin::fleet::fileservers::{self, ReplicaPage};
 use trued_admin::monitoring::trends;
 use trued_admin::reconciliation::why;
-use trued_admin::{Admin, lookup};
+use trued_admin::{Admin, ErrorKind, lookup};
 use trued_api_types::Period;
 use trued_api_types::{
-    DrainDetails, FileserverDetails, SetIntentRequest, SubjectGoalResult, SubjectQuery,
-    SubjectReport,
+    ChangeRequest, DrainDetails, FileserverDetails, SetIntentRequest, SubjectGoalResult,
+    SubjectQuery, SubjectReport,
 };
 use trued_db::report::rows::BacklogRow;
-use trued_model::fleet::Intent;
+use trued_model::fleet::{Health, Intent};
 use trued_model::goal::GoalState;
 use trued_model::id::RepositoryId;
 use trued_model::keyword::UnknownKeyword;
@@ -31,6 +32,8 @@ use trued_model::units::percent;
 const MAX_FINDINGS_SHOWN: usize = 20;
 /// Replicas per page.
 const PAGE_SIZE: i64 = 50;
+/// The choice of the intent form that gives up an offline fileserver.
+const LOST: &str = "lost";
 
 /// Pagination of the replica list.
 #[derive(Debug, Deserialize)]
@@ -53,6 +56,8 @@ struct FileserverPage {
     unknown: String,
     names: SubjectNames,
     drain: Option<DrainDetails>,
+    /// Whether it is offline, and not marked lost yet.
+    can_be_lost: bool,
     percent: i64,
     stored: ReplicaPage,
     fileserver: FileserverDetails,
@@ -101,6 +106,8 @@ pub async fn show(
         more,
         unknown: unknown_goals(&report),
         names: SubjectNames::load(&admin, &report.attempts).await?,
+        can_be_lost: server.health == Health::Offline
+            && drain.as_ref().is_none_or(|drain| !drain.lost),
         percent: drain.as_ref().map_or(0, percent_evacuated),
         drain,
         stored,
@@ -147,29 +154,51 @@ pub async fn set_intent(
     Path(name): Path<String>,
     Form(form): Form<IntentForm>,
 ) -> PageResult {
-    let intent: Intent = form
-        .intent
-        .parse()
-        .map_err(|error: UnknownKeyword| ApiError::bad_request(error.to_string()))?;
     let page_url = format!("/fileservers/{}", url_encode(&name));
     let back = BackLink::new(page_url.clone(), &name);
-
     let confirmed = form.confirm.as_deref().map(str::trim) == Some(name.as_str());
-    let is_unchanged = lookup::find_fileserver(&admin, &name).await?.intent == intent;
-    let request =
-        SetIntentRequest { intent, reason: Some(form.reason.clone()), dry_run: !confirmed };
-    let changed =
-        fileservers::set_intent(&admin, user.operator.clone(), name.clone(), request).await?;
-    if confirmed || is_unchanged {
+    let operator = user.operator.clone();
+    let reason = Some(form.reason.clone());
+
+    let changed = if form.intent == LOST {
+        let request = ChangeRequest { reason, dry_run: !confirmed };
+        drains::lost(&admin, operator, name.clone(), request).await?
+    } else {
+        let intent: Intent = form
+            .intent
+            .parse()
+            .map_err(|error: UnknownKeyword| ApiError::bad_request(error.to_string()))?;
+        let server = lookup::find_fileserver(&admin, &name).await?;
+        let request = SetIntentRequest { intent, reason, dry_run: !confirmed };
+        let changed = match fileservers::set_intent(&admin, operator, name.clone(), request).await {
+            Err(error) if intent == Intent::Retire && error.kind == ErrorKind::Unsafe => {
+                return Err(error.hint(way_to_retire(server.health)).into());
+            }
+            changed => changed?,
+        };
+        if server.intent == intent {
+            return done(&user, changed, back);
+        }
+        changed
+    };
+    if confirmed {
         return done(&user, changed, back);
     }
 
-    let fields = vec![("intent", form.intent), ("reason", form.reason)];
     let next = ConfirmationForm {
         action: format!("{page_url}/intent"),
         verb: "Apply",
         confirm: name.clone(),
-        fields,
+        mistyped: form.confirm,
+        fields: vec![("intent", form.intent), ("reason", form.reason)],
     };
     render_confirmation(&user, changed.message, next, back)
+}
+
+fn way_to_retire(health: Health) -> &'static str {
+    if health == Health::Offline {
+        "If it will never return, go back and choose Lost. Retire it once it has no replicas."
+    } else {
+        "Go back and choose Evacuate. Retire it once it has no replicas."
+    }
 }

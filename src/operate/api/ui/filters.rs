@@ -13,6 +13,7 @@ use askama::{Result, Values};
 use std::fmt::{Display, Write as _};
 use std::time::Duration;
 use trued_model::humanize;
+use trued_model::id::RepositoryId;
 use trued_model::{ByteSize, Millis, Timestamp};
 
 /// Maximum characters of a single-line name or reason.
@@ -64,6 +65,18 @@ impl Argument<Self> for Timestamp {
     fn value(&self) -> Self {
         *self
     }
+}
+
+impl Argument<Self> for RepositoryId {
+    fn value(&self) -> Self {
+        *self
+    }
+}
+
+/// Returns the path of a repository's page.
+#[askama::filter_fn]
+pub fn repository_url(id: impl Argument<RepositoryId>, _: &dyn Values) -> Result<String> {
+    Ok(super::layout::repository_url(id.value()))
 }
 
 /// Formats untrusted text as one truncated line.

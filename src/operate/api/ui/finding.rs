@@ -10,6 +10,7 @@ use trued_admin::reconciliation::work;
 use trued_admin::{Admin, names};
 use trued_api_types::FindingDetails;
 use trued_model::finding::Subject;
+use trued_model::id::RepositoryId;
 
 /// Maximum number of evidence values shown. Goal rows normally have only a few.
 const MAX_EVIDENCE_VALUES: usize = 50;
@@ -19,7 +20,10 @@ const MAX_EVIDENCE_VALUES: usize = 50;
 struct FindingPage {
     layout: PageLayout,
     id: i64,
-    repository: String,
+    /// The repository of an open finding.
+    repository: Option<RepositoryId>,
+    /// Whether the goal of a closed finding still exists.
+    has_goal: bool,
     /// The name of a closed finding's subject, or its ID if it no longer has a name.
     closed_name: String,
     evidence: Vec<(String, String)>,
@@ -35,13 +39,17 @@ pub async fn show(State(admin): State<Admin>, user: UiUser, Path(id): Path<i64>)
     let closed_name = resolved.remove(&closed).unwrap_or(closed);
 
     let repository =
-        history.open.as_ref().and_then(|row| row.repository.clone()).unwrap_or_default();
+        history.open.as_ref().and_then(|row| Subject::parse(&row.subject)?.repository());
+    let definitions = admin.definitions.current();
+    let has_goal =
+        history.closed.as_ref().is_some_and(|row| definitions.goals.contains_key(&row.goal));
     let evidence = history.evidence.as_object().into_iter().flatten().take(MAX_EVIDENCE_VALUES);
     let evidence = evidence.map(|(name, value)| (name.clone(), display_value(value))).collect();
     page(&FindingPage {
         layout: PageLayout::new("/backlog", &user),
         id,
         repository,
+        has_goal,
         closed_name,
         evidence,
         history,
@@ -126,7 +134,8 @@ mod tests {
         let page = FindingPage {
             layout: PageLayout { user_name: hostile(), ..PageLayout::default() },
             id: 1,
-            repository: hostile(),
+            repository: Some(RepositoryId(1)),
+            has_goal: true,
             closed_name: hostile(),
             evidence: evidence
                 .iter()

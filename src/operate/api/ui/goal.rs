@@ -3,10 +3,11 @@
 use super::chart::{Chart, Series, Shape, Unit};
 use super::finding::display_value;
 use super::highlight::highlight;
-use super::layout::{PageLayout, PageResult, page, url_encode};
+use super::layout::{PageLayout, PageResult, non_empty, page, url_encode};
 use super::outcome::{BackLink, done};
 use super::{filters, help};
 use crate::auth::UiUser;
+use crate::error::ApiError;
 use askama::Template;
 use axum::Form;
 use axum::extract::{Path, State};
@@ -14,7 +15,7 @@ use serde::Deserialize;
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use trued_admin::reconciliation::{backlog, circuit_breakers, goal_tools, goals};
-use trued_admin::{Admin, exceptions};
+use trued_admin::{Admin, ErrorKind, exceptions};
 use trued_api_types::{
     AddExceptionRequest, ApproveRequest, ChangeResponse, EvaluateGoalsRequest, GoalDetails,
     GoalGroup, GoalHistory, GoalPlan, HistoryQuery,
@@ -52,6 +53,21 @@ struct GoalPage {
     chart: Option<Chart>,
     history: GoalHistory,
     goal: GoalDetails,
+}
+
+impl GoalPage {
+    /// Returns each parameter as it is in force, and as the file declares it if that differs.
+    fn params(&self) -> Vec<(String, Option<&str>)> {
+        let in_force = |declared: &'_ str| {
+            let name = declared.split('=').next()?.trim();
+            Some(format!("{name} = {}", self.goal.settings.get(&format!("param.{name}"))?))
+        };
+        let params = self.goal.params.iter().map(|declared| match in_force(declared) {
+            Some(set) => (set, Some(declared.as_str())),
+            None => (declared.clone(), None),
+        });
+        params.collect()
+    }
 }
 
 /// `GET /goals/{name}`
@@ -112,6 +128,7 @@ pub async fn explain(
 pub struct GoalActionForm {
     reason: String,
     minutes: i64,
+    over_budget: String,
 }
 
 fn back_link(name: &str) -> BackLink {
@@ -141,14 +158,22 @@ pub async fn approve(
     Path(name): Path<String>,
     Form(form): Form<GoalActionForm>,
 ) -> PageResult {
+    let confirm = non_empty(form.over_budget.trim()).map(|number| number.parse()).transpose();
+    let confirm =
+        confirm.map_err(|_| ApiError::bad_request("the number of repairs is not a number"))?;
     let request = ApproveRequest {
         goal: Some(name.clone()),
         breaker: None,
-        confirm: None,
+        confirm,
         reason: form.reason,
         dry_run: false,
     };
-    let changed = circuit_breakers::approve(&admin, user.operator.clone(), request).await?;
+    let approved = circuit_breakers::approve(&admin, user.operator.clone(), request).await;
+    let changed = approved.map_err(|error| match error.kind {
+        ErrorKind::Unsafe => error.hint("Check the goal's rows. An admin can enter that number."),
+        ErrorKind::NotFound if confirm.is_some() => error.hint("Leave the number empty."),
+        _ => error,
+    })?;
     done(&user, changed, back_link(&name))
 }
 

@@ -6,6 +6,7 @@ use crate::error::ApiError;
 use askama::Template;
 use axum::response::Html;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use trued_model::id::RepositoryId;
 use trued_model::operator::OperatorRole;
 
 /// Return type of page handlers. [`super::security_headers::apply`] renders errors as pages.
@@ -20,6 +21,7 @@ pub const NAV_ITEMS: &[(&str, &str)] = &[
     ("/goals", "Goals"),
     ("/revisions", "Revisions"),
     ("/backlog", "Backlog"),
+    ("/events", "Events"),
     ("/policy", "Policy"),
     ("/audit", "Audit"),
     ("/help", "Help"),
@@ -75,6 +77,11 @@ pub fn url_with_query(path: &str, params: &[(&str, &str)]) -> String {
         .map(|(name, value)| format!("{name}={}", url_encode(value)))
         .collect();
     format!("{path}?{}", pairs.join("&"))
+}
+
+/// A name would lead to another repository once it is renamed, or removed and reused.
+pub fn repository_url(id: RepositoryId) -> String {
+    format!("/repositories/{id}")
 }
 
 /// Percent-encodes a URL component.

@@ -28,6 +28,8 @@ pub struct ConfirmationForm {
     pub verb: &'static str,
     /// Text that the user must type; empty if none.
     pub confirm: String,
+    /// What the user typed instead, if this is a second try.
+    pub mistyped: Option<String>,
     /// Hidden fields.
     pub fields: Vec<(&'static str, String)>,
 }

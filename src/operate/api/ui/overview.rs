@@ -1,7 +1,9 @@
 //! The overview page: health and its causes first, then the fleet's totals, trends and events.
 
+use super::causes::{self, Named, Segment};
 use super::chart::{Chart, ChartParams, requests, usage};
 use super::components::{RoleSummary, roles};
+use super::events::EventLines;
 use super::filters;
 use super::layout::{PageLayout, PageResult, page};
 use crate::auth::UiUser;
@@ -21,10 +23,7 @@ use trued_api_types::{
     BacklogForecast, BacklogQuery, BacklogSummary, FileserverDetails, FileserverSummary,
     FleetStatus, GoalForecast, GoalSummary, HealthCode, HealthLevel,
 };
-use trued_db::report::events::EventRow;
 use trued_db::report::rows::{BacklogRow, RepositoryCounts};
-use trued_model::Timestamp;
-use trued_model::event::EventKind;
 use trued_model::finding::FindingState;
 use trued_model::fleet::{Availability, Health};
 use trued_model::goal::GoalState;
@@ -48,9 +47,8 @@ struct OverviewPage {
 
 /// The data below the health section that the status does not contain.
 struct Dashboard {
-    now: Timestamp,
     charts: [Chart; 4],
-    events: Vec<EventRow>,
+    events: EventLines,
     urgent: Vec<BacklogRow>,
     fileservers: Vec<FileserverDetails>,
 }
@@ -118,12 +116,27 @@ async fn load_dashboard(
         usage::backlog(&trends.backlog),
     ];
     let fileservers = fileservers::all(admin).await?;
-    Ok(Dashboard { now: trends.now, charts, events: trends.events, urgent, fileservers })
+    let events = EventLines::new(admin, trends.now, trends.events);
+    Ok(Dashboard { charts, events, urgent, fileservers })
 }
 
 impl OverviewPage {
     fn roles(&self) -> Vec<RoleSummary<'_>> {
         roles(&self.status.roles)
+    }
+
+    /// Splits the message of a health code, or else one about goals, at the names that have pages.
+    fn linked(&self, message: &str, code: Option<&str>) -> Vec<Segment> {
+        let of_code = |code| causes::place_of(code).map_or(Named::Others, |place| place.named);
+        let servers = self.dashboard.iter().flat_map(|dashboard| &dashboard.fileservers);
+        let (prefix, names) = match code.map_or(Named::Goals, of_code) {
+            Named::Fileservers => {
+                ("/fileservers/", servers.map(|server| &*server.row.name).collect())
+            }
+            Named::Goals => ("/goals/", self.status.goals.iter().map(|goal| &*goal.name).collect()),
+            Named::Others => ("", Vec::new()),
+        };
+        causes::link_names(message, prefix, &names)
     }
 
     fn forecast(&self) -> Option<BacklogForecast> {

@@ -2,22 +2,25 @@
 
 use super::filters;
 use super::layout::{PageLayout, PageResult, non_empty, page};
-use super::outcome::{BackLink, done};
+use super::outcome::{BackLink, ConfirmationForm, done, render_confirmation};
 use crate::auth::UiUser;
 use askama::Template;
 use axum::Form;
 use axum::extract::State;
 use serde::Deserialize;
-use trued_admin::reconciliation::{policy, revisions};
-use trued_admin::{Admin, AdminError};
-use trued_api_types::{ApplyRequest, ChangeResponse, ChangeSource, PolicyValues};
-use trued_model::revision::PolicyValue;
+use trued_admin::reconciliation::{plans, policy, revisions};
+use trued_admin::{Admin, AdminError, ErrorKind};
+use trued_api_types::{ApplyRequest, ChangeResponse, ChangeSource, PlanRequest, PolicyValues};
+use trued_model::operator::OperatorRole;
+use trued_model::revision::{ChangeReview, POLICY_FILE, PolicyValue, RevisionFiles};
 
 #[derive(Template)]
 #[template(path = "policy.html")]
 struct PolicyPage {
     layout: PageLayout,
     policy: PolicyValues,
+    /// The operator's goals, repairs and data files, and whether each replaces a built-in file.
+    files: Vec<(String, bool)>,
 }
 
 impl PolicyPage {
@@ -29,7 +32,13 @@ impl PolicyPage {
 /// `GET /policy`
 pub async fn show(State(admin): State<Admin>, user: UiUser) -> PageResult {
     let policy = policy::show(&admin).await?;
-    page(&PolicyPage { layout: PageLayout::new("/policy", &user), policy })
+    let RevisionFiles { builtin, operator } = &admin.definitions.current().files;
+    // A goal may have a file for each engine.
+    let stem = |path: &str| path.split('.').next().map(str::to_owned);
+    let replaces = |path: &str| builtin.keys().any(|shipped| stem(shipped) == stem(path));
+    let own = operator.keys().filter(|path| *path != POLICY_FILE);
+    let files = own.map(|path| (path.clone(), replaces(path))).collect();
+    page(&PolicyPage { layout: PageLayout::new("/policy", &user), policy, files })
 }
 
 #[derive(Debug, Deserialize)]
@@ -40,6 +49,17 @@ pub struct ValueForm {
     name: String,
     value: String,
     reason: String,
+    /// What the preview asked to confirm: a number of subjects, and risks between spaces.
+    #[serde(default)]
+    count: String,
+    #[serde(default)]
+    risks: String,
+    confirm: Option<String>,
+}
+
+/// Returns what the user must type to confirm a change that affects `count` subjects.
+fn confirmation_word(count: &str) -> &str {
+    if count.is_empty() { "accept" } else { count }
 }
 
 /// `POST /policy`
@@ -48,13 +68,63 @@ pub async fn set(
     user: UiUser,
     Form(form): Form<ValueForm>,
 ) -> PageResult {
-    let key = form.prefix + form.name.trim();
+    let key = format!("{}{}", form.prefix, form.name.trim());
     let source = ChangeSource::Set([(key, non_empty(form.value.trim()))].into());
     let base = admin.definitions.refresh().await.map_err(AdminError::from)?.revision;
-    let request = ApplyRequest::new(source, base, form.reason);
-    let applied = revisions::apply(&admin, user.operator.clone(), request).await?;
+    let mut request = ApplyRequest::new(source.clone(), base, form.reason.clone());
+    let is_confirmed =
+        form.confirm.as_deref().map(str::trim) == Some(confirmation_word(&form.count));
+    if is_confirmed {
+        request.confirm = form.count.parse().ok();
+        request.accept = form.risks.split(' ').filter_map(|risk| risk.parse().ok()).collect();
+    }
+
+    let applied = match revisions::apply(&admin, user.operator.clone(), request).await {
+        Err(error) if matches!(error.kind, ErrorKind::Unsafe | ErrorKind::NeedsAdmin) => {
+            let request =
+                PlanRequest { source: Some(source), before_apply: true, ..PlanRequest::default() };
+            let review = plans::plan(&admin, user.operator.clone(), request).await?.review;
+            if review.requirements().is_empty() {
+                return Err(error.into());
+            }
+            let confirm = form.confirm.clone().filter(|_| !is_confirmed);
+            return preview(&user, &review, ValueForm { confirm, ..form });
+        }
+        applied => applied?,
+    };
     let mut messages = applied.plan.review.warnings;
     messages.insert(0, applied.message);
-    let change = ChangeResponse { message: messages.join("; warning: "), changed: applied.changed };
-    done(&user, change, BackLink::new("/policy".to_owned(), "the policy"))
+    let change = ChangeResponse { message: messages.join("\nWarning: "), changed: applied.changed };
+    done(&user, change, back_link())
+}
+
+/// Asks for the confirmation that a change needs, if the user's role is enough.
+fn preview(user: &UiUser, review: &ChangeReview, form: ValueForm) -> PageResult {
+    // The first line names the flags of the CLI.
+    let effects = review.requirements().split_off(1).join("\n");
+    if review.needs_admin() && !user.operator.has_role(OperatorRole::Admin) {
+        let message = format!("only an admin can make this change:\n{effects}");
+        return Err(AdminError::needs_admin(message).into());
+    }
+    let count = review.confirmation.map(|count| count.to_string()).unwrap_or_default();
+    let risks: Vec<_> = review.risks.iter().map(|risk| risk.kind.as_str()).collect();
+    let next = ConfirmationForm {
+        action: "/policy".to_owned(),
+        verb: "Apply",
+        confirm: confirmation_word(&count).to_owned(),
+        mistyped: form.confirm,
+        fields: vec![
+            ("prefix", form.prefix),
+            ("name", form.name),
+            ("value", form.value),
+            ("reason", form.reason),
+            ("count", count),
+            ("risks", risks.join(" ")),
+        ],
+    };
+    render_confirmation(user, format!("This {}.\n{effects}", review.summary), next, back_link())
+}
+
+fn back_link() -> BackLink {
+    BackLink::new("/policy".to_owned(), "the policy")
 }

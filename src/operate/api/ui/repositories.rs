@@ -4,24 +4,27 @@
 use super::attempts::SubjectNames;
 use super::fileserver::{open_findings, unknown_goals};
 use super::filters;
-use super::layout::{PageLayout, PageResult, page, url_encode, url_with_query};
+use super::layout::{PageLayout, PageResult, page, url_with_query};
 use crate::auth::UiUser;
 use crate::error::ApiError;
 use askama::Template;
 use axum::extract::{Path, Query, State};
-use axum::response::{IntoResponse, Redirect, Response};
 use serde::Deserialize;
 use trued_admin::content::overview::{self, ContentOverview};
-use trued_admin::content::{forks, push_log, repositories};
+use trued_admin::content::search::{self, Found, Scope, Search, Wanted};
+use trued_admin::content::{forks, push_log};
 use trued_admin::reconciliation::why;
 use trued_admin::{Admin, lookup};
 use trued_api_types::{
-    PageQuery, PushList, PushLogQuery, RepositoryDetails, RepositoryList, RepositoryQuery,
-    RepositorySummary, SubjectQuery, SubjectReport,
+    PageQuery, PushList, PushLogQuery, RepositoryDetails, RepositoryList, SubjectQuery,
+    SubjectReport,
 };
 use trued_db::report::rows::BacklogRow;
 
-const PAGE_SIZE: i64 = 50;
+const LISTED_REPOSITORIES: usize = 50;
+const LISTED_FORKS: i64 = 50;
+/// The values of the filter `which`.
+const STATUSES: [&str; 5] = ["under-replicated", "degraded", "read-only", "unavailable", "removed"];
 /// Pushes per page.
 const MAX_PUSHES_SHOWN: i64 = 20;
 
@@ -39,8 +42,16 @@ pub struct RepositoryListParams {
 struct RepositoriesPage {
     layout: PageLayout,
     query: RepositoryListParams,
-    rows: Vec<RepositorySummary>,
-    next: Option<String>,
+    found: Found,
+    /// Otherwise the list is sorted by ID.
+    is_by_name: bool,
+}
+
+impl RepositoriesPage {
+    fn page_url(&self, after: &str) -> String {
+        let RepositoryListParams { name, which, .. } = &self.query;
+        url_with_query("/repositories", &[("name", name), ("which", which), ("after", after)])
+    }
 }
 
 /// `GET /repositories?name=&which=&after=`
@@ -48,47 +59,25 @@ pub async fn list(
     State(admin): State<Admin>,
     user: UiUser,
     Query(params): Query<RepositoryListParams>,
-) -> Result<Response, ApiError> {
-    let removed = params.which == "removed";
-    let name = if removed { "" } else { params.name.trim() };
-    if !name.is_empty()
-        && params.after.is_empty()
-        && lookup::look_up_repository(&admin, name).await?.is_some()
-    {
-        return Ok(Redirect::to(&format!("/repositories/{}", url_encode(name))).into_response());
-    }
-
-    let under_replicated = params.which == "under-replicated";
-    // In a list sorted by name, the names with this prefix directly follow it.
-    let after = if params.after.is_empty() && !under_replicated { name } else { &params.after };
-    let query = RepositoryQuery {
-        after: after.to_owned(),
-        limit: Some(PAGE_SIZE),
-        under_replicated,
-        removed,
+) -> PageResult {
+    let text = params.name.trim();
+    let scope = match params.which.as_str() {
+        "removed" => Scope::Removed,
+        "under-replicated" => Scope::Impaired(None),
+        which => which.parse().map_or(Scope::Active, |only| Scope::Impaired(Some(only))),
     };
-    let mut list = repositories::list(&admin, query).await?;
+    let label = if text.contains('=') { search::label_in(&admin, text).await? } else { None };
+    let wanted = label.unwrap_or(Wanted::NamePart(text));
+    let search = Search { wanted, scope, after: &params.after, limit: LISTED_REPOSITORIES };
+    let found = search::find(&admin, search).await?;
 
-    let fetched = list.repositories.len();
-    list.repositories.retain(|row| row.name.starts_with(name));
-    // A page sorted by name has passed the last match once it contains another name. The
-    // under-replicated list is sorted by ID, so any later page can have matches.
-    let may_have_more = under_replicated || list.repositories.len() == fetched;
-    let next_cursor = list.next.filter(|_| may_have_more);
-    let next_url = |after: String| {
-        url_with_query(
-            "/repositories",
-            &[("name", name), ("which", &params.which), ("after", &after)],
-        )
-    };
-
-    let html = page(&RepositoriesPage {
+    let is_by_name = label.is_none() && scope == Scope::Active;
+    page(&RepositoriesPage {
         layout: PageLayout::new("/repositories", &user),
-        next: next_cursor.map(next_url),
-        rows: list.repositories,
+        is_by_name,
+        found,
         query: params,
-    })?;
-    Ok(html.into_response())
+    })
 }
 
 /// Pagination of the push log and the forks.
@@ -136,7 +125,7 @@ pub async fn show(
         ..PushLogQuery::default()
     };
     let pushes = push_log::page(&admin, Some(id), query).await?;
-    let query = PageQuery { after: params.after, limit: Some(PAGE_SIZE) };
+    let query = PageQuery { after: params.after, limit: Some(LISTED_FORKS) };
     let forks = forks::page(&admin, id, &query).await?;
 
     let content = match repository.removed_at {

@@ -24,9 +24,12 @@ pub(super) async fn find_blockers(
 }
 
 pub(super) fn unreachable_blocker(name: &str, health: Health) -> Option<DrainBlocker> {
-    let cause = "unreachable: its replicas cannot be removed and its running processes are unknown";
-    (health != Health::Online)
-        .then(|| DrainBlocker { subject: name.to_owned(), reason: cause.to_owned() })
+    let reason = "unreachable: its replicas cannot be removed and its running processes are \
+                  unknown; if it will never return, mark it lost";
+    (health != Health::Online).then(|| DrainBlocker {
+        subject: name.to_owned(),
+        reason: format!("{reason} (`trued fileserver lost {name}`)"),
+    })
 }
 
 /// What holds back the repairs that an evacuation waits for.

@@ -3,7 +3,7 @@
   const main = document.querySelector("main");
   const HEIGHT = 140;
   const MINUTE = 60000;
-  // By chart ID. A refresh replaces the figures, and each chart moves into its new figure.
+  // By chart ID. A refresh empties the figures, and each chart moves into its figure again.
   const charts = new Map();
 
   const colour = (name) => getComputedStyle(document.documentElement).getPropertyValue(`--${name}`).trim();
@@ -112,6 +112,6 @@
 
   if (!main) return;
   draw();
-  new MutationObserver(draw).observe(main, { childList: true });
+  main.addEventListener("refreshed", draw);
   matchMedia("(prefers-color-scheme: dark)").addEventListener("change", () => charts.forEach(({ plot }) => plot.redraw()));
 })();

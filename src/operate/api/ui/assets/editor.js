@@ -4,6 +4,17 @@
   const { EditorView, HighlightStyle, SQLDialect, tags } = CodeMirror;
   const textarea = document.querySelector("#text");
   const host = document.querySelector("#sql-editor");
+  const fileName = document.querySelector("#file");
+
+  // Each entry of the history keeps its own draft, for "Back" and a reload. The entry of a plan
+  // becomes a GET, because browsers do not return to the result of a POST that may not be stored.
+  const draftKey = history.state?.draftKey ?? `draft-${Date.now()}`;
+  history.replaceState({ draftKey }, "", `/editor${location.search}`);
+  const saved = JSON.parse(sessionStorage.getItem(draftKey));
+  if (saved) [fileName.value, textarea.value] = saved;
+  const save = () => sessionStorage.setItem(draftKey, JSON.stringify([fileName.value, textarea.value]));
+  fileName.addEventListener("input", save);
+  addEventListener("pagehide", save);
 
   // The columns of each view, from the list on the page.
   const schema = {};
@@ -67,17 +78,13 @@
       EditorView.domEventHandlers({ beforeinput: typeOverSelection }),
       EditorView.contentAttributes.of({ "aria-label": textarea.labels[0].textContent }),
       EditorView.updateListener.of(function (update) {
-        if (update.docChanged) textarea.value = update.state.doc.toString();
+        if (!update.docChanged) return;
+        textarea.value = update.state.doc.toString();
+        save();
       }),
       theme,
     ],
   });
   textarea.hidden = true;
   textarea.labels[0].addEventListener("click", () => editor.focus());
-
-  // After "Back", the browser restores the draft only in the textarea.
-  addEventListener("pageshow", function () {
-    const shown = editor.state.doc.toString();
-    if (shown !== textarea.value) editor.dispatch({ changes: { from: 0, to: shown.length, insert: textarea.value } });
-  });
 })();
