@@ -75,6 +75,17 @@ fn goal_can_be_written_with_the_keyboard() {
     let requested = browser.requested_urls();
     assert!(requested.iter().all(|url| url.starts_with(&base)), "{requested:?}");
 
+    // A forwarded request needs a login, which the form's page then lacks a token for.
+    let send =
+        |headers| browser.command("Network.setExtraHTTPHeaders", &json!({ "headers": headers }));
+    let submit = "document.querySelector('main form button').click()";
+    send(json!({ "x-forwarded-for": "192.0.2.1" }));
+    browser.run(submit);
+    browser.wait_for("document.querySelector('h1').innerText === 'Access denied'");
+    send(json!({}));
+    browser.run(submit);
+    browser.wait_for("document.querySelector('h1').innerText === 'Plan for typed.sql'");
+
     browser.command("Emulation.setScriptExecutionDisabled", &json!({ "value": true }));
     browser.open(&format!("{base}/editor?goal=racks-differ"));
     browser.run("document.querySelector('#file').focus()");

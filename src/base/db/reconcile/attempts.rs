@@ -467,8 +467,8 @@ async fn try_requeue(db: &Database, id: AttemptId, epoch: i64) -> Result<bool> {
 }
 
 /// Cancels the live attempts of these findings and postpones the findings for `wait`. Workers
-/// notice at their next lease renewal. Skips findings that are stuck, held or awaiting
-/// re-evaluation. Returns the number of findings affected.
+/// notice at their next lease renewal. Skips findings that are stuck or awaiting re-evaluation.
+/// Returns the number of findings affected.
 pub async fn cancel_and_postpone(
     db: &Database,
     findings: &[FindingId],
@@ -491,19 +491,12 @@ async fn try_cancel_and_postpone(
 
     let now = tx.now().await?;
     let until = now + wait;
-    let paused = paused_by(actor, until);
-    let ending = cancelled_by(actor, FindingTransition::waiting(paused.clone(), wait));
+    let deferral =
+        Deferral::Cancelled { by: actor.name.to_owned(), until, reason: actor.reason.to_owned() };
+    let ending = cancelled_by(actor, FindingTransition::waiting(deferral.clone(), wait));
     archive(&mut tx, &Ids(attempts), &ending, now).await?;
-    affected.extend(postpone_findings(&mut tx, ids, &paused, until, &affected).await?);
+    affected.extend(postpone_findings(&mut tx, ids, &deferral, until, &affected).await?);
     audit_and_commit(tx, actor, AuditAction::BacklogCancel, &affected).await
-}
-
-fn paused_by(actor: ActionContext<'_>, until: Timestamp) -> Deferral {
-    Deferral::Paused {
-        by: actor.name.to_owned(),
-        until: Some(until),
-        reason: actor.reason.to_owned(),
-    }
 }
 
 fn cancelled_by(actor: ActionContext<'_>, transition: FindingTransition) -> Ending {

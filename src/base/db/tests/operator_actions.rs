@@ -274,7 +274,7 @@ on_each_engine! {
         );
         findings::promote_due(db, 10).await.unwrap();
         let finding = findings::by_id(db, running[0].id).await.unwrap().unwrap();
-        let Some(Deferral::Paused { by, reason, until: Some(_) }) = finding.deferral else {
+        let Some(Deferral::Cancelled { by, reason, .. }) = finding.deferral else {
             panic!("{finding:?}")
         };
         assert_eq!(finding.state, FindingState::Waiting);

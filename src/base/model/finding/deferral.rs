@@ -132,6 +132,15 @@ pub enum Deferral {
         /// Reason for the pause.
         reason: String,
     },
+    /// An operator cancelled the finding's attempts for a time.
+    Cancelled {
+        /// Operator name.
+        by: String,
+        /// When attempts may start again.
+        until: Timestamp,
+        /// The operator's reason.
+        reason: String,
+    },
     /// The goal's maintenance window is closed.
     OutsideWindow {
         /// The window, such as `01:00-05:00 Europe/Berlin`.
@@ -336,7 +345,12 @@ impl std::fmt::Display for Deferral {
             Self::NoWebhook => f.write_str("no webhook accepts notifications from this goal"),
             Self::Notified => f.write_str("notified"),
             Self::Paused { by, reason, .. } => write!(f, "paused by {by}: {reason}"),
-            Self::OutsideWindow { window, opens_at } => write_outside_window(f, window, *opens_at),
+            Self::Cancelled { by, until, reason } => {
+                write!(f, "cancelled by {by} until a retry or {}: {reason}", utc(*until))
+            }
+            Self::OutsideWindow { window, opens_at } => {
+                write!(f, "waiting for the window {window}, which opens at {}", utc(*opens_at))
+            }
             Self::BreakerTripped { name } => write!(f, "blocked by circuit breaker {name}"),
             Self::OverBudget { goal, per_day } => write_over_budget(f, goal, *per_day),
             Self::FileserverDown { fileserver } => {
@@ -350,16 +364,9 @@ impl std::fmt::Display for Deferral {
     }
 }
 
-fn write_outside_window(
-    f: &mut std::fmt::Formatter<'_>,
-    window: &str,
-    opens_at: Timestamp,
-) -> std::fmt::Result {
-    write!(f, "waiting for the window {window}")?;
-    match chrono::DateTime::from_timestamp_millis(opens_at.as_millis()) {
-        Some(at) => write!(f, ", which opens at {} UTC", at.format("%Y-%m-%d %H:%M")),
-        None => Ok(()),
-    }
+fn utc(time: Timestamp) -> impl std::fmt::Display {
+    let time = chrono::DateTime::from_timestamp_millis(time.as_millis());
+    time.unwrap_or(chrono::DateTime::<chrono::Utc>::MAX_UTC).format("%Y-%m-%d %H:%M UTC")
 }
 
 fn write_no_destination(

@@ -65,9 +65,7 @@ pub async fn evacuate(
     let mut targets = Vec::new();
     for name in &request.fileservers {
         let fileserver = find_fileserver(admin, name).await?;
-        if fileserver.intent == Intent::Retire {
-            return Err(AdminError::refused(format!("fileserver {} is retired", fileserver.name)));
-        }
+        ensure_not_retired(&fileserver)?;
         // A fileserver that is already evacuating was checked when its evacuation started.
         if fileserver.intent != Intent::Evacuate {
             targets.push(fileserver);
@@ -105,9 +103,7 @@ pub async fn evacuate(
     let preview = async {
         let mut message = format!("{names} would be evacuated: {totals}");
         for fileserver in &targets {
-            for DrainBlocker { subject, reason } in find_blockers(admin, fileserver).await? {
-                let _ = write!(message, "\n{}  blocked by {subject}: {reason}", fileserver.name);
-            }
+            append_blockers(&mut message, fileserver, find_blockers(admin, fileserver).await?);
         }
         if !fresh_definitions(admin).await?.placement_rules().is_empty() {
             message += "\nplacement rules were not checked: `trued plan --evacuate` shows whether \
@@ -117,6 +113,19 @@ pub async fn evacuate(
     };
     let announce = async { Ok(changed(format!("{names} is being evacuated: {totals}"))) };
     change.preview_or_apply(preview, announce).await
+}
+
+fn ensure_not_retired(fileserver: &Fileserver) -> Result<(), AdminError> {
+    if fileserver.intent == Intent::Retire {
+        return Err(AdminError::refused(format!("fileserver {} is retired", fileserver.name)));
+    }
+    Ok(())
+}
+
+fn append_blockers(message: &mut String, fileserver: &Fileserver, blockers: Vec<DrainBlocker>) {
+    for DrainBlocker { subject, reason } in blockers {
+        let _ = write!(message, "\n{}  blocked by {subject}: {reason}", fileserver.name);
+    }
 }
 
 /// Lists evacuations with their progress and blockers.
@@ -204,6 +213,7 @@ pub async fn lost(
     request: ChangeRequest,
 ) -> Result<ChangeResponse, AdminError> {
     let fileserver = find_fileserver(admin, &name).await?;
+    ensure_not_retired(&fileserver)?;
     if fileserver.health == Health::Online {
         return Err(AdminError::unsafe_now(format!(
             "cannot mark fileserver {} as lost: it is online",
@@ -217,11 +227,13 @@ pub async fn lost(
     let change = Change::new(&admin.db, &operator.name, request.reason.as_deref(), request.dry_run);
     let preview = async {
         let replica_count = drains::replica_usage(&admin.db, fileserver.id).await?.replicas;
-        let message = format!(
+        let mut message = format!(
             "{} would be marked lost; its {replica_count} replicas would be forgotten once \
              re-replicated{warning}",
             fileserver.name
         );
+        let repairs = repair_obstacles(admin, fileserver.id).await?;
+        append_blockers(&mut message, &fileserver, repairs.blockers);
         Ok(unchanged(message))
     };
     let write = async {

@@ -47,16 +47,19 @@ async fn bulk_action_applies_to_the_previewed_findings_that_remain() {
     let wrong = confirm(&fixture, &preview, "10000").await;
     assert!(wrong.contains("You typed “10000” instead of “10020”"), "{wrong}");
 
-    execute(&fixture, "UPDATE findings SET state = 'waiting'").await;
-    let grown = confirm(&fixture, &preview, "10020").await;
-    assert!(grown.contains("nothing was applied. 10,050 findings match"), "{grown}");
     let (_, audit) = fixture.send("GET", "/api/v1/audit", None).await;
     assert_eq!(audit["changes"], json!([]), "nothing was changed yet");
 
+    // Older and newer findings enter the filter, and previewed ones leave it or close.
+    let swap = "UPDATE findings SET state = CASE WHEN repository_id BETWEEN 31 AND 99 \
+                THEN 'stuck' ELSE 'waiting' END";
+    execute(&fixture, swap).await;
     fixture.scratch.add_failed_findings(10_051, 10_100).await.unwrap();
-    execute(&fixture, "DELETE FROM findings WHERE repository_id <= 7").await;
-    let done = confirm(&fixture, &grown, "10,050").await;
-    assert!(done.contains("10,043 of 10043 findings: retried"), "{done}");
+    execute(&fixture, "DELETE FROM findings WHERE repository_id BETWEEN 101 AND 107").await;
+    let done = confirm(&fixture, &preview, "10,020").await;
+    assert!(done.contains("10,013 of 10013 findings: retried"), "{done}");
+    let others = "SELECT count(*) FROM findings WHERE retried_at IS NULL";
+    assert_eq!(query(&fixture.api.admin.db, others).scalar::<i64>().await.unwrap(), 80);
     fixture.scratch.close().await;
 }
 
@@ -98,6 +101,15 @@ async fn dead_fileserver_can_be_marked_lost_by_the_advice_of_its_page() {
     assert!(confirm(&fixture, &preview, "fs-2").await.contains("You typed “fs-2”"));
     assert!(confirm(&fixture, &preview, "fs-1").await.contains("fileserver fs-1 marked lost"));
     assert!(get(&fixture, "/fileservers/fs-1").await.contains("It is marked lost."));
+    let fleet = get(&fixture, "/fileservers").await;
+    assert!(fleet.contains("8 of 8 fileservers online, and 1 lost or retired"), "{fleet}");
+    assert!(fleet.contains("offline, lost"), "{fleet}");
+
+    execute(&fixture, "UPDATE fileservers SET intent = 'retire' WHERE name = 'fs-1'").await;
+    let page = get(&fixture, "/fileservers/fs-1").await;
+    assert!(page.contains("is retired") && !page.contains("went offline"), "{page}");
+    assert!(!page.contains("value=\"lost\""), "{page}");
+    assert!(post(&fixture, path, "intent=lost&reason=x", &[]).await.contains("fs-1 is retired"));
     fixture.scratch.close().await;
 }
 
@@ -112,6 +124,14 @@ async fn policy_form_asks_for_its_confirmation_and_pages_show_what_is_in_force()
     assert!(done.contains("applied revision"), "{done}");
     let page = get(&fixture, "/goals/quarantine-purged").await;
     assert!(section(&page, "query").contains("Parameters: <code>age = 1h</code>"), "{page}");
+
+    let typo = post(&fixture, "/policy", "name=replication.default&value=9&reason=x", &[]).await;
+    assert!(typo.contains("only an admin can lower") && typo.contains("Type <b>"), "{typo}");
+    let observe = "name=goals.disks-balance.mode&value=observe&reason=x";
+    assert!(post(&fixture, "/policy", observe, &[]).await.contains("applied revision"));
+    for path in ["/goals", "/goals/disks-balance"] {
+        assert!(get(&fixture, path).await.contains("observe mode"), "{path}");
+    }
 
     let unknown = post(&fixture, "/policy", "name=nonsense&value=7&reason=why", &[]).await;
     assert!(unknown.contains("value=\"nonsense\"") && unknown.contains("value=\"why\""));

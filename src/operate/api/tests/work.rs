@@ -42,7 +42,9 @@ async fn bulk_actions_apply_to_snapshot_ids() {
     }
     let (_, details) = fixture.send("GET", "/api/v1/backlog/11", None).await;
     assert_eq!(details["open"]["priority"], 7);
-    assert_eq!(details["open"]["wait_reason"], "paused by local: the rack is back");
+    let waits = details["open"]["wait_reason"].as_str().unwrap();
+    assert!(waits.starts_with("cancelled by local until a retry or 20"), "{waits}");
+    assert!(waits.ends_with(" UTC: the rack is back"), "{waits}");
     assert_eq!(details["evidence"]["countable"], 2);
     assert_eq!(fixture.send("GET", "/api/v1/backlog/999", None).await.0, StatusCode::NOT_FOUND);
     assert_eq!(

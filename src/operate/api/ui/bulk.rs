@@ -1,7 +1,6 @@
 //! Bulk actions on findings: preview the count, then apply the action to those that remain.
 //!
-//! The confirmation carries the count and the highest ID, which excludes every later finding. If
-//! more findings match by then, nothing is changed and a new preview is shown.
+//! The confirmation carries the IDs of the preview, so it never reaches another finding.
 
 use super::backlog::BacklogParams;
 use super::layout::{PageResult, url_with_query};
@@ -11,6 +10,7 @@ use crate::error::ApiError;
 use axum::Form;
 use axum::extract::State;
 use serde::Deserialize;
+use std::ops::RangeInclusive;
 use trued_admin::Admin;
 use trued_admin::reconciliation::work;
 use trued_api_types::{BacklogQuery, BulkActionRequest, ChangeResponse};
@@ -18,6 +18,8 @@ use trued_model::humanize::{format_count, format_number};
 
 /// Number of findings per admin operation.
 const BATCH_SIZE: usize = 10_000;
+/// Maximum ranges of IDs in a preview, which keeps its form within the limit on size.
+const MAX_RANGES: usize = 20_000;
 
 /// Fields of the bulk action forms.
 #[derive(Debug, Clone, Default, Deserialize)]
@@ -32,9 +34,8 @@ pub struct BulkForm {
     fileserver: String,
     /// The count that the user typed to confirm.
     confirm: Option<String>,
-    /// The number of findings in the preview, and the highest of their IDs.
-    counted: usize,
-    last_id: i64,
+    /// The IDs of the preview, as ascending ranges such as `1-5.7-7`.
+    previewed: String,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -56,7 +57,9 @@ impl BulkAction {
 
     const fn preview_text(self) -> &'static str {
         match self {
-            Self::Retry => "findings match; those that are stuck or backing off would be retried",
+            Self::Retry => {
+                "findings match; those that are stuck, cancelled or backing off would be retried"
+            }
             Self::Cancel => {
                 "findings match; their attempts would be cancelled and none would start for an hour"
             }
@@ -74,7 +77,7 @@ impl BulkAction {
 
     const fn no_change_text(self) -> &'static str {
         match self {
-            Self::Retry => "no matching finding was stuck or backing off",
+            Self::Retry => "no matching finding was stuck, cancelled or backing off",
             Self::Cancel => "no matching finding had an attempt, or could start one",
             Self::Bump => "no matching finding was still open",
         }
@@ -125,18 +128,26 @@ async fn submit_for_filter(
         fileserver: form.fileserver.clone(),
         ..BacklogParams::default()
     };
-    let mut ids = matching_ids(admin, &filter).await?;
     let back = BackLink::new(url_with_query("/backlog", &filter.pairs()), "the backlog");
-
+    let previewed: Vec<_> = form.previewed.split('.').filter_map(parse_range).collect();
     // The preview shows the count with thousands separators, which the user may copy.
     let typed = form.confirm.as_ref().map(|typed| typed.trim().replace(',', ""));
-    let is_typed_right = typed.is_some_and(|typed| typed == form.counted.to_string());
-    let remaining = ids.partition_point(|id| *id <= form.last_id);
-    if is_typed_right && remaining <= form.counted {
-        ids.truncate(remaining);
-    } else if !ids.is_empty() {
-        return preview(user, action, form, is_typed_right, &ids, back);
-    }
+    let ids = if typed == Some(count_ids(&previewed).to_string()) {
+        // Findings change their state all the time.
+        let any_state = BacklogQuery { state: None, ..filter.to_query() };
+        let mut open = matching_ids(admin, any_state).await?;
+        open.retain(|id| {
+            let candidate = previewed.partition_point(|range| range.end() < id);
+            previewed.get(candidate).is_some_and(|range| range.contains(id))
+        });
+        open
+    } else {
+        let matching = matching_ids(admin, filter.to_query()).await?;
+        if !matching.is_empty() {
+            return preview(user, action, form, &matching, back);
+        }
+        matching
+    };
 
     let filter_text = filter.pairs().map(|(name, value)| format!("{name}={value}")).join(" ");
     let affected = apply_in_batches(admin, user, action, &form.reason, &ids, &filter_text).await?;
@@ -154,37 +165,51 @@ fn preview(
     user: &UiUser,
     action: BulkAction,
     form: BulkForm,
-    was_confirmed: bool,
     ids: &[i64],
     back: BackLink,
 ) -> PageResult {
-    let notice = if was_confirmed { "More findings match now; nothing was applied. " } else { "" };
-    let count = format_number(as_i64(ids.len() as u64));
+    let runs = ids.chunk_by(|a, b| a + 1 == *b).take(MAX_RANGES);
+    let ranges: Vec<_> = runs.map(|run| run[0]..=run[run.len() - 1]).collect();
+    let listed = ranges.iter().map(|range| format!("{}-{}", range.start(), range.end()));
+    let count = count_ids(&ranges);
     let confirmation = ConfirmationForm {
         action: "/backlog/bulk".into(),
         verb: "Apply",
-        confirm: ids.len().to_string(),
-        mistyped: form.confirm.filter(|_| !was_confirmed),
+        confirm: count.to_string(),
+        mistyped: form.confirm,
         fields: vec![
             ("verb", form.verb),
             ("reason", form.reason),
             ("goal", form.goal),
             ("state", form.state),
             ("fileserver", form.fileserver),
-            ("counted", ids.len().to_string()),
-            ("last_id", ids.last().copied().unwrap_or_default().to_string()),
+            ("previewed", listed.collect::<Vec<_>>().join(".")),
         ],
     };
-    let message = format!("{notice}{count} {}.", action.preview_text());
+    let all = as_i64(ids.len() as u64);
+    let mut message = format!("{} {}.", format_number(all), action.preview_text());
+    if count < all {
+        message = format!("{message} This form takes only the oldest {}.", format_number(count));
+    }
     render_confirmation(user, message, confirmation, back)
 }
 
+fn parse_range(text: &str) -> Option<RangeInclusive<i64>> {
+    let (first, last) = text.split_once('-')?;
+    Some(first.parse().ok()?..=last.parse().ok()?)
+}
+
+fn count_ids(ranges: &[RangeInclusive<i64>]) -> i64 {
+    let length = |range: &RangeInclusive<i64>| range.end().saturating_sub(*range.start());
+    ranges.iter().fold(0, |sum, range| length(range).saturating_add(sum).saturating_add(1))
+}
+
 /// Returns the IDs of all findings that match the filter, in ascending order.
-async fn matching_ids(admin: &Admin, filter: &BacklogParams) -> Result<Vec<i64>, ApiError> {
+async fn matching_ids(admin: &Admin, filter: BacklogQuery) -> Result<Vec<i64>, ApiError> {
     let mut all = Vec::new();
     let mut after = None;
     loop {
-        let page = work::ids(admin, BacklogQuery { after, ..filter.to_query() }).await?;
+        let page = work::ids(admin, BacklogQuery { after, ..filter.clone() }).await?;
         all.extend(page.ids);
         match page.next {
             Some(next) => after = Some(next.to_string()),

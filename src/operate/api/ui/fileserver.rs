@@ -107,6 +107,7 @@ pub async fn show(
         unknown: unknown_goals(&report),
         names: SubjectNames::load(&admin, &report.attempts).await?,
         can_be_lost: server.health == Health::Offline
+            && server.intent != Intent::Retire
             && drain.as_ref().is_none_or(|drain| !drain.lost),
         percent: drain.as_ref().map_or(0, percent_evacuated),
         drain,

@@ -209,7 +209,7 @@ fn state_style(word: &str) -> (&'static str, &'static str) {
     match word {
         "met" | "online" | "succeeded" | "healthy" | "committed" | "empty" => ("good", "✓"),
         "unmet" | "suspect" | "held" | "quiesce" | "evacuate" | "leaving" | "paused"
-        | "degraded" | "not counted" => ("warn", "!"),
+        | "degraded" | "not counted" | "observe mode" => ("warn", "!"),
         "unknown" | "offline" | "stuck" | "failed" | "not in sync" | "lost" | "aborted"
         | "root changed" | "read-only" | "unavailable" => ("bad", "✕"),
         "running" | "maintenance" => ("busy", "▸"),

@@ -115,20 +115,24 @@ pub async fn list(
     let colouring = Colouring::parse(&params.by);
     let most_findings = all.iter().map(|server| server.findings).max().unwrap_or(0);
 
+    let mut status = status::read(&admin).await?;
+    let lost = status.drains.iter().filter(|drain| drain.lost);
+    let lost: BTreeSet<_> = lost.map(|drain| drain.name.clone()).collect();
+
     let racks = group_by_rack(&all);
     let mut map = Vec::new();
     for RackGroup { name, servers } in &racks {
-        let tiles = servers.iter().map(|server| tile(server, colouring, most_findings)).collect();
-        map.push(RackTiles { name: name.clone(), utilization: utilization(servers), tiles });
+        let tiles = servers.iter().map(|server| tile(server, colouring, most_findings, &lost));
+        let utilization = utilization(servers);
+        map.push(RackTiles { name: name.clone(), utilization, tiles: tiles.collect() });
     }
 
     // The components that are down come first, because `false` sorts first.
-    let mut status = status::read(&admin).await?;
     status.components.sort_by_key(|component| !component.down);
     let now = admin.db.now().await?;
     page(&FileserversPage {
         layout: PageLayout::new("/fileservers", &user),
-        summary: fleet_summary(&all, &status.capacity),
+        summary: fleet_summary(&all, &lost, &status.capacity),
         now,
         status,
         by: colouring.as_str().to_owned(),
@@ -158,16 +162,27 @@ fn group_by_rack(all: &[FileserverDetails]) -> Vec<RackGroup> {
     racks.into_iter().map(|(name, servers)| RackGroup { name, servers }).collect()
 }
 
-fn fleet_summary(all: &[FileserverDetails], capacity: &CapacitySummary) -> String {
-    let online = all.iter().filter(|server| server.row.health == Health::Online).count();
+fn fleet_summary(
+    all: &[FileserverDetails],
+    lost: &BTreeSet<String>,
+    capacity: &CapacitySummary,
+) -> String {
+    let rows = all.iter().map(|server| &server.row);
+    let expected: Vec<_> =
+        rows.filter(|row| row.intent != Intent::Retire && !lost.contains(&row.name)).collect();
+    let online = expected.iter().filter(|row| row.health == Health::Online).count();
+    let gone = match all.len() - expected.len() {
+        0 => String::new(),
+        count => format!(", and {count} lost or retired"),
+    };
     let mut domains = format_count(group_by_rack(all).len(), "rack");
     let zones: BTreeSet<_> = all.iter().filter_map(|server| server.row.zone.as_deref()).collect();
     if !zones.is_empty() {
         domains = format!("{domains} and {}", format_count(zones.len(), "zone"));
     }
     format!(
-        "{online} of {} online, in {domains}, {} % full.",
-        format_count(all.len(), "fileserver"),
+        "{online} of {} online{gone}, in {domains}, {} % full.",
+        format_count(expected.len(), "fileserver"),
         capacity.utilization()
     )
 }
@@ -197,10 +212,17 @@ fn legend(colouring: Colouring) -> &'static [(&'static str, &'static str)] {
     }
 }
 
-fn tile(server: &FileserverDetails, colouring: Colouring, most_findings: i64) -> Tile {
+fn tile(
+    server: &FileserverDetails,
+    colouring: Colouring,
+    most_findings: i64,
+    lost: &BTreeSet<String>,
+) -> Tile {
     let utilization = server.utilization();
     let intent = if server.row.intent == Intent::Serve {
         String::new()
+    } else if server.row.intent == Intent::Evacuate && lost.contains(&server.row.name) {
+        ", lost".to_owned()
     } else {
         format!(", {}", server.row.intent)
     };

@@ -22,7 +22,7 @@ use trued_api_types::{
 };
 use trued_db::report::rows::{BacklogRow, EvaluationRow};
 use trued_model::exception::Effect;
-use trued_model::goal::GoalState;
+use trued_model::goal::{GoalMode, GoalState};
 use trued_model::humanize::format_count;
 use trued_model::{Millis, Timestamp};
 
@@ -43,6 +43,7 @@ type Cell = (String, String);
 struct GoalPage {
     layout: PageLayout,
     documented: bool,
+    is_observed: bool,
     sql: Vec<(&'static str, String)>,
     /// Names of the evidence columns.
     columns: Vec<String>,
@@ -94,6 +95,7 @@ pub async fn show(
 
     page(&GoalPage {
         layout: PageLayout::new("/goals", &user),
+        is_observed: observed_goals(&admin).contains(&name),
         documented: help::page_exists(&format!("goals/{name}")),
         sql: highlight(goal.sql.as_deref().unwrap_or_default(), admin.source.engine()),
         partial: i64::try_from(rows.len()).is_ok_and(|shown| shown < goal.row.findings),
@@ -231,6 +233,7 @@ struct GoalsPage {
     layout: PageLayout,
     now: Timestamp,
     sections: Vec<GoalSection>,
+    observed: BTreeSet<String>,
 }
 
 /// The goals of one group, the most urgent first.
@@ -257,7 +260,16 @@ pub async fn list(State(admin): State<Admin>, user: UiUser) -> PageResult {
             sections.push(GoalSection { id, title: group.title(), is_open, goals });
         }
     }
-    page(&GoalsPage { layout: PageLayout::new("/goals", &user), now, sections })
+    let observed = observed_goals(&admin);
+    page(&GoalsPage { layout: PageLayout::new("/goals", &user), now, sections, observed })
+}
+
+/// Returns the goals that have a repair, but only report.
+fn observed_goals(admin: &Admin) -> BTreeSet<String> {
+    let definitions = admin.definitions.current();
+    let repairing = definitions.goals.iter().filter(|(_, goal)| goal.repair.is_some());
+    let observed = repairing.filter(|(_, goal)| goal.mode == GoalMode::Observe);
+    observed.map(|(name, _)| name.clone()).collect()
 }
 
 /// Sort key of the goal list. Lower values are more urgent.

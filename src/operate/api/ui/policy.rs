@@ -9,7 +9,7 @@ use axum::Form;
 use axum::extract::State;
 use serde::Deserialize;
 use trued_admin::reconciliation::{plans, policy, revisions};
-use trued_admin::{Admin, AdminError, ErrorKind};
+use trued_admin::{Admin, AdminError};
 use trued_api_types::{ApplyRequest, ChangeResponse, ChangeSource, PlanRequest, PolicyValues};
 use trued_model::operator::OperatorRole;
 use trued_model::revision::{ChangeReview, POLICY_FILE, PolicyValue, RevisionFiles};
@@ -72,26 +72,21 @@ pub async fn set(
     let source = ChangeSource::Set([(key, non_empty(form.value.trim()))].into());
     let base = admin.definitions.refresh().await.map_err(AdminError::from)?.revision;
     let mut request = ApplyRequest::new(source.clone(), base, form.reason.clone());
-    let is_confirmed =
-        form.confirm.as_deref().map(str::trim) == Some(confirmation_word(&form.count));
-    if is_confirmed {
-        request.confirm = form.count.parse().ok();
-        request.accept = form.risks.split(' ').filter_map(|risk| risk.parse().ok()).collect();
-    }
-
-    let applied = match revisions::apply(&admin, user.operator.clone(), request).await {
-        Err(error) if matches!(error.kind, ErrorKind::Unsafe | ErrorKind::NeedsAdmin) => {
-            let request =
-                PlanRequest { source: Some(source), before_apply: true, ..PlanRequest::default() };
-            let review = plans::plan(&admin, user.operator.clone(), request).await?.review;
-            if review.requirements().is_empty() {
-                return Err(error.into());
-            }
-            let confirm = form.confirm.clone().filter(|_| !is_confirmed);
+    let plan = PlanRequest { source: Some(source), before_apply: true, ..PlanRequest::default() };
+    let review = plans::plan(&admin, user.operator.clone(), plan).await?.review;
+    let is_routine = review.requirements().is_empty() && review.warnings.is_empty();
+    if !is_routine && review.errors.is_empty() && !review.changes.is_empty() {
+        let is_typed_right =
+            form.confirm.as_deref().map(str::trim) == Some(confirmation_word(&form.count));
+        if !is_typed_right || form.count != count_of(&review) || form.risks != risks_of(&review) {
+            let confirm = form.confirm.clone().filter(|_| !is_typed_right);
             return preview(&user, &review, ValueForm { confirm, ..form });
         }
-        applied => applied?,
-    };
+        request.confirm = review.confirmation;
+        request.accept = review.risks.iter().map(|risk| risk.kind).collect();
+    }
+
+    let applied = revisions::apply(&admin, user.operator.clone(), request).await?;
     let mut messages = applied.plan.review.warnings;
     messages.insert(0, applied.message);
     let change = ChangeResponse { message: messages.join("\nWarning: "), changed: applied.changed };
@@ -101,13 +96,13 @@ pub async fn set(
 /// Asks for the confirmation that a change needs, if the user's role is enough.
 fn preview(user: &UiUser, review: &ChangeReview, form: ValueForm) -> PageResult {
     // The first line names the flags of the CLI.
-    let effects = review.requirements().split_off(1).join("\n");
+    let effects = review.requirements().into_iter().skip(1).chain(review.warnings.clone());
+    let effects = effects.collect::<Vec<_>>().join("\n");
     if review.needs_admin() && !user.operator.has_role(OperatorRole::Admin) {
         let message = format!("only an admin can make this change:\n{effects}");
         return Err(AdminError::needs_admin(message).into());
     }
-    let count = review.confirmation.map(|count| count.to_string()).unwrap_or_default();
-    let risks: Vec<_> = review.risks.iter().map(|risk| risk.kind.as_str()).collect();
+    let count = count_of(review);
     let next = ConfirmationForm {
         action: "/policy".to_owned(),
         verb: "Apply",
@@ -119,10 +114,18 @@ fn preview(user: &UiUser, review: &ChangeReview, form: ValueForm) -> PageResult 
             ("value", form.value),
             ("reason", form.reason),
             ("count", count),
-            ("risks", risks.join(" ")),
+            ("risks", risks_of(review)),
         ],
     };
     render_confirmation(user, format!("This {}.\n{effects}", review.summary), next, back_link())
+}
+
+fn count_of(review: &ChangeReview) -> String {
+    review.confirmation.map(|count| count.to_string()).unwrap_or_default()
+}
+
+fn risks_of(review: &ChangeReview) -> String {
+    review.risks.iter().map(|risk| risk.kind.as_str()).collect::<Vec<_>>().join(" ")
 }
 
 fn back_link() -> BackLink {

@@ -130,13 +130,17 @@ async fn find_repositories(admin: &Admin, text: &str) -> Result<Vec<ResultGroup>
     };
     let mut named = ResultGroup::of_repositories(admin, "Repositories", by_name, text).await?;
 
-    // The index finds these however large the fleet is.
+    // The index finds a whole name or an ID however large the fleet is.
     let name = search::name_in(admin, text);
     let exact = lookup::look_up_repository(admin, &name).await?;
-    if let Some(exact) = exact.filter(|exact| exact.removed_at.is_none()) {
+    let removed = Search { scope: Scope::Removed, ..by_name };
+    let title = "Removed repositories";
+    let mut removed = ResultGroup::of_repositories(admin, title, removed, text).await?;
+    if let Some(exact) = exact {
+        let group = if exact.removed_at.is_none() { &mut named } else { &mut removed };
         let url = repository_url(exact.id);
-        named.links.retain(|link| link.url != url);
-        named.links.insert(0, Link { name: exact.name, url });
+        group.links.retain(|link| link.url != url);
+        group.links.insert(0, Link { name: exact.name, url });
     }
     let is_limited = named.is_limited;
     let mut groups = vec![named];
@@ -160,7 +164,6 @@ async fn find_repositories(admin: &Admin, text: &str) -> Result<Vec<ResultGroup>
         let title = "Repositories with this label";
         groups.push(ResultGroup::of_repositories(admin, title, by_label, &label).await?);
     }
-    let removed = Search { scope: Scope::Removed, ..by_name };
-    groups.push(ResultGroup::of_repositories(admin, "Removed repositories", removed, text).await?);
+    groups.push(removed);
     Ok(groups)
 }

@@ -84,5 +84,5 @@ fn is_form_of_a_page(request: &Request) -> bool {
         && csrf::media_type(request.headers()) == "application/x-www-form-urlencoded"
         && accepts_html(request.headers())
         && !origin::is_cross_site(request)
-        && !["//", "/api/", "/login"].iter().any(|start| path.starts_with(start))
+        && !["//", "/api/", "/login", "/logout"].iter().any(|start| path.starts_with(start))
 }

@@ -68,7 +68,7 @@ pub enum BacklogSubcommand {
         /// Finding ID.
         id: i64,
     },
-    /// Retry findings that are stuck or backing off, and reset their attempt counters.
+    /// Retry findings that are stuck, cancelled or backing off, and reset their attempt counters.
     #[command(after_help = examples(&[
         "trued backlog retry --state stuck --reason 'disk replaced'",
     ]))]

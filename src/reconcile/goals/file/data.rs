@@ -72,8 +72,8 @@ impl Goal {
     }
 }
 
-/// SQL takes a column that a subquery's table lacks from the outer query. Once the file's header has
-/// changed, `owner IN (SELECT owner FROM data_x)` would be true of every row.
+/// SQL takes a column that a subquery's table lacks from the outer query. Once the file's header
+/// has changed, `owner IN (SELECT owner FROM data_x)` would be true of every row.
 fn check_subqueries(goal: &Goal, engine: SqlEngine) -> Result<(), Diagnostic> {
     let source = &*goal.text;
     let tokens = tokenize(source, goal.query.file_offset(0), engine).unwrap_or_default();

@@ -112,6 +112,7 @@ const fn recheck_delay(deferral: &Deferral) -> Option<Duration> {
         Deferral::NotEnoughSpace { .. } | Deferral::Stuck { .. } => Some(Duration::from_mins(1)),
         // The scheduler never gives these. Such a finding waits for what its reason names.
         Deferral::Paused { .. }
+        | Deferral::Cancelled { .. }
         | Deferral::OutsideWindow { .. }
         | Deferral::BreakerTripped { .. }
         | Deferral::OverBudget { .. }

@@ -14,7 +14,7 @@
   if (saved) [fileName.value, textarea.value] = saved;
   const save = () => sessionStorage.setItem(draftKey, JSON.stringify([fileName.value, textarea.value]));
   fileName.addEventListener("input", save);
-  addEventListener("pagehide", save);
+  if ("posted" in host.dataset) save();
 
   // The columns of each view, from the list on the page.
   const schema = {};

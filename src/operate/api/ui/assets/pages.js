@@ -127,3 +127,14 @@
   }, SECOND);
   document.addEventListener("visibilitychange", refresh);
 })();
+
+// A form that outlived its session needs the token of the next one, which every page with a form has.
+document.querySelector("form[data-needs-login]")?.addEventListener("submit", async function (event) {
+  event.preventDefault();
+  try {
+    const page = new DOMParser().parseFromString(await (await fetch("/editor")).text(), "text/html");
+    this.form_token.value = page.querySelector("[name=form_token]")?.value ?? "";
+  } finally {
+    this.submit();
+  }
+});

@@ -33,7 +33,13 @@ pub(crate) async fn check_fit(
 
     let policy = &proposed.policy;
     if policy.replication.default != current.policy.replication.default {
+        let warnings = review.warnings.len();
         check_factor(review, &fileservers::all(db).await?, policy.replication.default);
+        if policy.replication.default > current.policy.replication.default
+            && let Some(warning) = review.warnings.get_mut(warnings)
+        {
+            warning.push_str("; only an admin can lower the factor again");
+        }
     }
     if policy.routing != current.policy.routing
         && let Ok(rules) = RuleSet::parse(&policy.routing)
