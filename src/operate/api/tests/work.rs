@@ -1,10 +1,9 @@
 //! Tests bulk backlog actions and stall detection through the API.
 
-use super::{ApiFixture, Body, Request, fixture, loopback_peer, public_key, router, to_bytes};
+use super::{ApiFixture, fixture, public_key};
 use axum::http::StatusCode;
 use serde_json::{Value, json};
 use std::time::Duration;
-use tower::ServiceExt as _;
 use trued_admin::reconciliation::backlog::database_filter;
 use trued_api_types::BacklogQuery;
 use trued_db::topology::{drains, fileservers};
