@@ -2,12 +2,15 @@
 //!
 //! No file is read or written by a path of the patch, so none can lead anywhere.
 
+mod patch;
+
 use trued_git::GitOutput;
 use trued_git::new_file::MAX_PATH_BYTES;
 use trued_git::tree::empty_tree;
 use trued_model::humanize::truncate;
 use trued_model::wire::content::{Answer, GitBytes, MAX_EDITS, NewCommit, TreeEntry};
 
+use self::patch::Batch;
 use super::budget::Budget;
 use super::process::Process;
 use super::raw_diff::{self, Change, Version};
@@ -30,11 +33,14 @@ pub(super) async fn apply(
     patch: &[u8],
     commit: &NewCommit,
 ) -> Result<Answered, Stop> {
+    let batches = patch::parse(patch).map_err(|reason| cannot_apply(&reason))?;
     let base = parent.clone().unwrap_or_else(|| empty_tree(context.format));
     let workspace = Workspace::create(context, Vec::new()).await?;
     let work = async {
         workspace.read_tree(&base).await?;
-        apply_to_index(&workspace, &base, patch).await?;
+        for batch in &batches {
+            apply_to_index(&workspace, &base, batch).await?;
+        }
         // This comes before `write-tree`, whose stack a deep path would exhaust.
         let (files, written) = check_index(&workspace, budget, &base).await?;
         let tree = workspace.write_tree().await?;
@@ -47,10 +53,11 @@ pub(super) async fn apply(
     workspace.limit(work).await
 }
 
-async fn apply_to_index(workspace: &Workspace<'_>, base: &str, patch: &[u8]) -> Result<(), Stop> {
-    let command = workspace.command("apply --cached --verbose --whitespace=nowarn", &[])?;
+async fn apply_to_index(workspace: &Workspace<'_>, base: &str, batch: &Batch) -> Result<(), Stop> {
+    let options = apply_options(batch, "--cached --verbose --whitespace=nowarn");
+    let command = workspace.command(&options, &[])?;
     let mut git = Process::start(workspace.context(), command.with_noise(is_progress))?;
-    git.write(patch).await?;
+    git.write(&batch.text).await?;
     let exit = git.exit().await?;
     if exit.ok() {
         return Ok(());
@@ -61,8 +68,12 @@ async fn apply_to_index(workspace: &Workspace<'_>, base: &str, patch: &[u8]) -> 
     // Git's messages quote the patch, so they cannot tell a bad patch from a fault of this
     // fileserver. Writing the index and reading the files again does.
     workspace.read_tree(base).await?;
-    read_originals(workspace, base, patch).await?;
+    read_originals(workspace, base, batch).await?;
     Err(refusal(&exit).into())
+}
+
+fn apply_options(batch: &Batch, options: &str) -> String {
+    format!("apply -p{} {options}", u8::from(batch.has_prefix))
 }
 
 fn is_progress(line: &str) -> bool {
@@ -73,18 +84,22 @@ fn refusal(exit: &GitOutput) -> QueryError {
     let message = exit.error_message();
     let lines = message.lines().filter(|line| !is_progress(line));
     let lines: Vec<_> = lines.map(|line| line.trim_start_matches("error: ")).collect();
-    let reason = truncate(&lines.join("\n"), MAX_REASON_CHARS);
+    cannot_apply(&truncate(&lines.join("\n"), MAX_REASON_CHARS))
+}
+
+fn cannot_apply(reason: &str) -> QueryError {
     QueryError::refused(format!("cannot apply the patch: {reason}"))
 }
 
 /// Fails if the replica cannot read a file that the patch changes.
-async fn read_originals(workspace: &Workspace<'_>, base: &str, patch: &[u8]) -> Result<(), Stop> {
+async fn read_originals(workspace: &Workspace<'_>, base: &str, batch: &Batch) -> Result<(), Stop> {
     let context = workspace.context();
     let mut reader = ObjectReader::new(context);
     let name = Resolved { start: Start::Ref(base.to_owned()), steps: Vec::new() };
     let tree = revisions::tree(context, &mut reader, &name).await?;
     // In reverse, a rename has its old path. A malformed patch gives no output.
-    let mut git = workspace.feed("apply --reverse --numstat -z", patch).await?;
+    let mut git =
+        workspace.feed(&apply_options(batch, "--reverse --numstat -z"), &batch.text).await?;
     let mut paths = Vec::new();
     while paths.len() < MAX_EDITS
         && let Some(record) = git.next_field(0, MAX_PATH_BYTES).await?

@@ -2,6 +2,7 @@
 
 mod bounds;
 mod damage;
+mod patches;
 mod squashes;
 mod stock;
 mod unusable;
