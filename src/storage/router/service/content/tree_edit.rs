@@ -343,6 +343,12 @@ impl<'a> Editor<'a> {
             EditAction::Copy { .. } => return self.copy(&path),
             EditAction::Delete => return Ok(None),
         };
+        if mode.is_none() && old.is_some_and(|old| old.mode == FileMode::Symlink) {
+            // A read follows the link, so a client that saves a document may not know of it.
+            return Err(ContentError::Invalid(format!(
+                "{path} is a symbolic link: write to its target, or commit it with a \"mode\""
+            )));
+        }
         let mode = mode.or(old.map(|entry| entry.mode)).unwrap_or(FileMode::File);
         if mode == FileMode::Submodule {
             return Err(ContentError::Invalid(format!("{path} is a submodule")));

@@ -113,7 +113,8 @@ fn files_and_directories_replace_each_other_and_links_stay_valid() {
     for edits in [
         vec![delete("b/x"), write(b"b", "4", None)],
         vec![write(b"a", "4", None), write(b"a/x", "4", None)],
-        vec![write(b"link", "", None)],
+        vec![write(b"link", "a document", None)],
+        vec![write(b"link", "", Some(FileMode::Symlink))],
         vec![write(b"new", "a\0", Some(FileMode::Symlink))],
     ] {
         assert!(matches!(build(&directories, edits, None), Err(ContentError::Invalid(_))));
