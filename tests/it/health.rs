@@ -122,7 +122,9 @@ fn refusals_and_mistakes_of_a_tenant_are_policy() {
         if kinds.len() == 2 { Ok(()) } else { Err(format!("{kinds:?}")) }
     });
     assert_eq!(up.json(&["status"])["health"]["level"], "HEALTH_OK");
-    assert!(up.get("/").contains("refuses the writes of <b>acme</b>"));
+    assert!(
+        up.get("/").contains("refuses the writes of <a href=\"/repositories?name=acme\">acme<")
+    );
 }
 
 #[test]
