@@ -51,8 +51,9 @@ async fn bulk_action_applies_to_the_previewed_findings_that_remain() {
     assert_eq!(audit["changes"], json!([]), "nothing was changed yet");
 
     // Older and newer findings enter the filter, and previewed ones leave it or close.
-    let swap = "UPDATE findings SET state = CASE WHEN repository_id BETWEEN 31 AND 99 \
-                THEN 'stuck' ELSE 'waiting' END";
+    let swap = r"
+        UPDATE findings
+           SET state = CASE WHEN repository_id BETWEEN 31 AND 99 THEN 'stuck' ELSE 'waiting' END";
     execute(&fixture, swap).await;
     fixture.scratch.add_failed_findings(10_051, 10_100).await.unwrap();
     execute(&fixture, "DELETE FROM findings WHERE repository_id BETWEEN 101 AND 107").await;
@@ -67,14 +68,20 @@ async fn bulk_action_applies_to_the_previewed_findings_that_remain() {
 async fn cancel_postpones_held_findings_too() {
     for fixture in fixtures().await {
         fixture.scratch.add_failed_findings(1, 2).await.unwrap();
-        let hold = "UPDATE findings SET state = 'held', next_at = 0, \
-                    held_by = CASE WHEN repository_id = 1 THEN 'goal:copies-suffice' END";
+        let hold = r"
+            UPDATE findings
+               SET state = 'held',
+                   next_at = 0,
+                   held_by = CASE WHEN repository_id = 1 THEN 'goal:copies-suffice' END";
         execute(&fixture, hold).await;
         let preview = post(&fixture, "/backlog/bulk", "verb=cancel&reason=wait", &[]).await;
         let done = confirm(&fixture, &preview, "2").await;
         assert!(done.contains("2 of 2 findings: cancelled"), "{done}");
-        let later = "SELECT state FROM findings WHERE next_at > 3000000 + (SELECT now FROM clock) \
-                     ORDER BY repository_id";
+        let later = r"
+            SELECT state
+              FROM findings
+             WHERE next_at > 3000000 + (SELECT now FROM clock)
+             ORDER BY repository_id";
         let states: Vec<String> = query(&fixture.api.admin.db, later).scalars().await.unwrap();
         assert_eq!(states, ["held", "waiting"]);
         fixture.scratch.close().await;
