@@ -220,7 +220,7 @@ impl<'a> IndexMigration<'a> {
         }
         let (verb, index) = rest.strip_suffix(';')?.split_once(" INDEX ")?;
         let (name, _) = index.split_once(' ')?;
-        let single_index = verb == "CREATE" && !index.contains(';');
+        let single_index = verb.trim_end_matches(" UNIQUE") == "CREATE" && !index.contains(';');
         single_index
             .then(|| Self { name, create_sql: format!("{verb} INDEX CONCURRENTLY {index}") })
     }
@@ -293,11 +293,12 @@ mod tests {
             IndexMigration::parse(single_index),
             Some(IndexMigration { name: "a", create_sql })
         );
+        let unique = IndexMigration::parse("CREATE UNIQUE INDEX a ON b (c);").unwrap();
+        assert_eq!(unique.create_sql, "CREATE UNIQUE INDEX CONCURRENTLY a ON b (c)");
         for other in [
             "-- A comment alone.",
             "CREATE INDEX a ON b (c); CREATE INDEX d ON e (f);",
             "DROP INDEX a;\nCREATE INDEX a ON b (c);",
-            "CREATE UNIQUE INDEX a ON b (c);",
         ] {
             assert_eq!(IndexMigration::parse(other), None, "{other}");
         }
