@@ -24,6 +24,7 @@ provide_for_tests() {
     from_pypi dulwich==1.2.22 "${common[@]}"
     from_pypi github3.py==4.0.1 python-dateutil==4.0.0 uritemplate==4.2.0 PyJWT==2.15.1 cryptography==51.0.1 \
         requests==2.34.2 "${common[@]}"
+    from_pypi openapi-python-client==0.29.1 pydantic==2.14.4 "${common[@]}"
     # githubkit allows hishel 2.0.0, but cannot import it.
     from_pypi githubkit==0.16.1 githubkit-schemas==26.10.21 githubkit-schemas-2026-03-10==26.10.21 \
         hishel==1.4.0 httpx==0.29.0 pydantic==2.14.4 "${common[@]}"
@@ -77,6 +78,7 @@ want_for_ci() {
     want pgrep procps
     want promtool prometheus
     want redis-server redis-server
+    want rg ripgrep
     want script bsdutils
     want ssh openssh-client
     want strace strace

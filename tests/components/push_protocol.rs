@@ -473,7 +473,7 @@ async fn in_doubt_push_is_recovered_from_voters() {
             permit: permit(RefWrite::Grow, before.id),
             router: "gone",
             base_version: before.version,
-            push: PushEntry { pusher: "", origin: None, commands: &commands },
+            push: PushEntry { pusher: "", origin: None, key: None, commands: &commands },
             batched: &[],
             new: checksum_after(&KEY, &before.checksum.unwrap(), &commands).unwrap(),
             ready: &ready,

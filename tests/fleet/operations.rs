@@ -57,6 +57,7 @@ static OPERATIONS: &[Operation] = &[
     Operation::new("push to the shared ref", 14, writes::push_shared),
     Operation::new("push with LFS", 10, writes::push_with_lfs),
     Operation::new("write through the API", 10, writes::write_through_api),
+    Operation::new("write with a key", 4, writes::write_with_key),
     Operation::new("squash", 4, writes::squash),
     Operation::new("restore a version", 2, writes::restore),
     Operation::new("apply a patch", 2, writes::apply_patch),

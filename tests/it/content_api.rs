@@ -99,6 +99,58 @@ fn agents_search_preview_resolve_and_restore_without_a_clone() {
 }
 
 #[test]
+fn keyed_writes_take_effect_once_although_routers_die() {
+    let mut fixture = Fixture::start(3, "");
+    fixture.step("once", "every_write_is_answered_again");
+    fixture.step("once", "keys_belong_to_one_user_and_one_request");
+    for point in ["push.quorum-voted", "push.commits-acknowledged"] {
+        let file = fixture.fleet.directory.join(point);
+        std::fs::write(&file, format!("{point} kill")).unwrap();
+        fixture.add_router(&[("TRUED_TEST_POINTS", file.to_str().unwrap())]);
+    }
+    fixture.step("once", "a_repeat_finishes_the_push_of_a_dead_router");
+    fixture.step("once", "twenty_writers_make_one_commit_for_each_key");
+    fixture.finish();
+}
+
+#[test]
+fn searches_find_what_ripgrep_finds() {
+    if std::process::Command::new("rg").arg("--version").output().is_err() {
+        return skip("ripgrep is not installed");
+    }
+    let mut fixture = Fixture::start(1, "");
+    fixture.step("ripgrep", "searches_equal_ripgrep");
+    fixture.finish();
+}
+
+#[test]
+fn branches_of_relatives_are_compared_merged_and_copied() {
+    let mut fixture = Fixture::start(1, "");
+    fixture.step("relatives", "a_forks_branch_is_merged_back");
+    fixture.step("relatives", "a_copy_is_an_ordinary_push");
+    fixture.step("relatives", "only_readable_commits_of_relatives_are_reached");
+    if require_git_lfs() {
+        fixture.step("relatives", "lfs_objects_come_along");
+    }
+    fixture.finish();
+}
+
+#[test]
+fn a_tenant_needs_no_operator() {
+    let mut fixture = Fixture::start(1, "");
+    for step in [
+        "rename_and_undelete",
+        "lists_and_descriptions",
+        "a_tenant_gets_back_under_its_limit",
+        "a_purge_spares_protected_history_and_is_limited",
+        "a_rename_leaves_no_rule",
+    ] {
+        fixture.step("tenant", step);
+    }
+    fixture.finish();
+}
+
+#[test]
 fn programs_for_github_get_what_they_rely_on() {
     let mut fixture = Fixture::start(1, "");
     for step in [
@@ -106,7 +158,6 @@ fn programs_for_github_get_what_they_rely_on() {
         "linked_readme_is_followed",
         "one_etag_never_names_two_archives",
         "file_is_written_at_its_own_url",
-        "rename_is_refused_as_such",
         "fork_names_its_source",
     ] {
         fixture.step("like_github", step);
@@ -172,6 +223,9 @@ fn real_clients_work_and_responses_match_githubs_schema() {
     if has_node_package("@octokit/openapi") && has_python_modules("githubkit, jsonschema_rs") {
         fixture.step("conformance", "every_route");
         fixture.step("inputs", "githubs_inputs_are_declared_or_refused");
+    }
+    if has_python_modules("openapi_python_client") {
+        fixture.step("openapi_client", "generated_client_calls_every_route");
     }
     javascript::check(&mut fixture);
     fixture.finish();

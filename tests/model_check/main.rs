@@ -16,6 +16,7 @@ mod index_relay;
 mod invariants;
 mod kept_checksum;
 mod notation;
+mod repeats;
 mod restore;
 mod roll_forward;
 mod route_leases;

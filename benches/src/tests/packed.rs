@@ -66,7 +66,7 @@ async fn push(
         permit: permit(RefWrite::Grow, repository),
         router: "bench",
         base_version: row.version,
-        push: PushEntry { pusher: "", origin: None, commands: &[] },
+        push: PushEntry { pusher: "", origin: None, key: None, commands: &[] },
         batched: &[],
         new,
         ready: &ready,

@@ -17,7 +17,7 @@ use crate::reconcile::scans;
 use crate::serving::pushes;
 use crate::storage::mirrors::prefixes;
 use crate::storage::repositories;
-use crate::topology::labels::{self, LabelOwner, Relabelled};
+use crate::topology::labels::{self, Relabelled};
 use crate::{Database, DatabaseError, Result};
 
 pub type Decision<W> = std::result::Result<Permit<W>, Refusal>;
@@ -91,6 +91,16 @@ pub async fn permit_mirror_name<W: Write<Target = String>>(
         .await?
         .filter(|found| upstream.is_none() || found.url_of(name).as_deref() != upstream)
         .map(|found| found.prefix);
+    if let Some(id) = existing
+        && matches!(write.class(), WriteClass::Rename | WriteClass::Transfer)
+        && let Some(old) = repositories::by_id(db, id).await?
+    {
+        let labels = labels::of_repository(db, id).await?;
+        let mut rules = branch_rules::current(db).await?.rules.into_iter();
+        conditions.lifted_rule = rules
+            .find(|rule| rule.applies_to(&old.name, &labels) && !rule.applies_to(name, &labels))
+            .map(|rule| LiftedRule { rule: rule.name, repository: old.name });
+    }
     // Its clients still use the name, and trust what they get from it.
     if actor == Actor::Operator
         && let Some(id) = last_holder.filter(|id| Some(*id) != existing)
@@ -134,8 +144,7 @@ pub fn permit_repair<W: Write>(write: W, target: W::Target) -> Result<Permit<W>>
 }
 
 async fn is_protected(db: &Database, id: RepositoryId, names: &[&str]) -> Result<bool> {
-    let found = labels::of(db, LabelOwner::Repository, vec![id.0]).await?;
-    let labels = found.into_values().next().unwrap_or_default();
+    let labels = labels::of_repository(db, id).await?;
     let rules = branch_rules::current(db).await?;
     Ok(names.iter().any(|name| !rules.select(name, &labels).is_empty()))
 }

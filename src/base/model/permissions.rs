@@ -17,7 +17,7 @@ pub enum Access {
     Read,
     /// Push.
     Write,
-    /// Create and delete repositories through the content API.
+    /// Create, rename, delete and purge repositories through the content API.
     Admin,
 }
 

@@ -37,6 +37,8 @@ pub struct RepositoryRecord {
     pub parent: Option<RepositoryId>,
     /// Whether an operator chose the default branch.
     pub head_pinned: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub description: Option<String>,
     pub mirror: Option<RecordedMirror>,
     /// IDs of purged LFS objects.
     pub purged_lfs: BTreeSet<String>,

@@ -115,7 +115,7 @@ pub struct GitScope {
     pub read: Vec<String>,
     /// Patterns of the repositories that the token may read and push to.
     pub write: Vec<String>,
-    /// Patterns of the repositories that the token may also create and delete.
+    /// Patterns of the repositories that the token may also create, rename, delete and purge.
     pub admin: Vec<String>,
 }
 

@@ -55,7 +55,7 @@ pub struct Conditions {
     pub storage_limit: Option<String>,
     /// Whether a branch rule covers it. Needed only for [`Actor::Operator`].
     pub is_protected: bool,
-    /// What new labels would do. Needed only for [`Actor::Operator`].
+    /// What new labels or a new name would do. Only an admin may lift a rule.
     pub lifted_rule: Option<LiftedRule>,
 }
 
@@ -154,12 +154,14 @@ pub fn check(write: impl Write, actor: Actor, conditions: &Conditions) -> Result
     if conditions.is_unrecorded && !matches!(write, Adopt | Configure) {
         return Err(Refusal::new(RefusalKind::Held(HoldCause::Unrecorded), UNRECORDED_REFUSAL));
     }
+    if let Some(LiftedRule { rule, repository }) = &conditions.lifted_rule
+        && matches!(actor, Actor::Operator | Actor::Client)
+    {
+        return Err(Refusal::forbidden(format!(
+            "the branch rule {rule} would no longer protect {repository}"
+        )));
+    }
     if actor == Actor::Operator {
-        if let Some(LiftedRule { rule, repository }) = &conditions.lifted_rule {
-            return Err(Refusal::forbidden(format!(
-                "the branch rule {rule} would no longer protect {repository}"
-            )));
-        }
         match write {
             // The client chooses the record. It could claim former names or a forgotten ID, or send
             // sealed credentials to an upstream of its own.

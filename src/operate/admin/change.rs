@@ -10,6 +10,7 @@ use trued_api_types::ChangeResponse;
 use trued_db::Database;
 use trued_db::access::audit::{self, AuditEvent, Audited};
 use trued_db::reconcile::scans;
+use trued_db::storage::repositories::requested::Requester;
 use trued_model::audit::AuditAction;
 use trued_model::humanize::truncate;
 
@@ -71,6 +72,10 @@ impl Change {
         detail: serde_json::Value,
     ) -> Audited {
         self.db.with_audit(&self.event(action, subject, detail))
+    }
+
+    pub(crate) fn requester(&self) -> Requester<'_> {
+        Requester { db: &self.db, actor: &self.actor, reason: self.reason.as_deref() }
     }
 
     /// Like [`Self::audited`], with one entry for each subject and its detail.

@@ -132,7 +132,7 @@ impl Storage for AgentStorage {
         actor: &'a str,
         branch: &'a str,
     ) -> BoxFuture<'a, Result<(), RefUpdateError>> {
-        push::set_head(&self.coordinator, permit, actor, branch).boxed()
+        push::set_head(&self.coordinator, permit, actor, branch, None).boxed()
     }
 
     fn populate<'a>(

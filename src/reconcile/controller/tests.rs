@@ -207,7 +207,7 @@ on_each_engine! {
                 permit: permit(RefWrite::Grow, id),
                 router: "r",
                 base_version,
-                push: PushEntry { pusher: "", origin: None, commands },
+                push: PushEntry { pusher: "", origin: None, key: None, commands },
                 batched: &[],
                 new,
                 ready,

@@ -42,13 +42,13 @@ use error::Rejection;
 pub(crate) use backend::Backend;
 pub use content::{
     Ancestry, CommitChanges, CommitRequest, Committed, ContentCall, ContentError, ContentSession,
-    EditAction, ExpectedFile, FileEdit, ForkedRefs, MAX_BODY_BYTES, MergeRequest, NO_REPLY_ADDRESS,
-    NewFork, NewRepository, RepositoryInfo, Source,
+    Description, EditAction, ExpectedFile, FileEdit, ForkedRefs, Located, MAX_BODY_BYTES,
+    MergeRequest, NO_REPLY_ADDRESS, NewFork, NewRepository, RefValue, RepositoryInfo, Source,
 };
 pub use error::GitError;
 pub use lfs::{LfsCall, LfsRequest};
 pub(crate) use limits::ConcurrencyLimits;
-pub use listing::{ListRequest, RepositoryList, RepositoryLister};
+pub use listing::{ListOrder, ListRequest, RepositoryList, RepositoryLister, SortKey};
 pub(crate) use mirror_waits::MirrorWaits;
 pub(crate) use ref_locks::RefLocks;
 pub(crate) use request::requested_protocol;

@@ -297,6 +297,37 @@ fn request_update(
     update.record(client, repository, outcome)
 }
 
+/// Sends one commit to two routers under one key. Both must answer with it, although the branch no
+/// longer has the expected head. Without that head, a delayed try could make an unknown commit.
+pub fn write_with_key(client: &mut Client, repository: &Repository) -> Option<()> {
+    let index = client.rng.index(PRIVATE_REFS);
+    let (mut update, old) = after_advance(client, repository, index, "common")?;
+    let content = noise(client);
+    let Commit { id, message } = commit(client, Some(&old), &content);
+    let body = json!({
+        "branch": update.reference,
+        "expected_head": old,
+        "message": message,
+        "committer": committer(),
+        "files": [{ "path": "file", "content": content }],
+    });
+    let headers = [bearer(&repository.owner.write_token), format!("Idempotency-Key: {id}")];
+    let mut outcome = PushOutcome::Unknown;
+    for _ in 0..2 {
+        let url = client.content_url(repository, "commits");
+        let send = || http("POST", &url, &headers, Some(&body.to_string()));
+        let Some(created) = client.request("keyed write", Some(repository), send).json() else {
+            continue;
+        };
+        outcome = PushOutcome::Acknowledged;
+        if created["sha"] != id {
+            client.report_loss(repository, &format!("a keyed write made {created}, not {id}"));
+        }
+    }
+    update.new = Some(id);
+    update.record(client, repository, outcome).map(drop)
+}
+
 pub fn write_through_api(client: &mut Client, repository: &Repository) -> Option<()> {
     written_through_api(client, repository).map(drop)
 }

@@ -180,6 +180,9 @@ def squash(call):
 def repositories(call):
     for owner, name in [("acme", "nested/strict"), ("@", "strict")]:
         call(201, "POST /orgs/{owner}/repos", owner=owner, data={"name": name, "auto_init": True})
+    call(201, "POST /user/repos", data={"name": "own", "description": "Mine"})
+    call(200, "GET /user/repos")
+    call(202, "POST /…/transfer", owner="@", repo="strict", data={"new_owner": "moved"})
     call = partial(call, owner="acme")
     for status in [201, 422]:
         call(status, "POST /orgs/{owner}/repos", data={"name": "strict-empty"})
@@ -190,7 +193,8 @@ def repositories(call):
         call(200, "GET /…", repo=name)
     call(200, "PATCH /…", repo="strict-fork", data={"default_branch": "main"})
     call(200, "GET /…/forks", repo="strict")
-    call(200, "GET /orgs/{owner}/repos")
+    call(200, "GET /orgs/{owner}/repos", sort="pushed")
+    call(202, "POST /…/purge-unreachable", repo="strict-fork")
 
     in_empty = partial(call, repo="strict-empty")
     for status, listing in [(200, "branches"), (200, "tags"), (409, "commits"), (404, "contents")]:
@@ -200,3 +204,4 @@ def repositories(call):
     call(204, "DELETE /…", repo="strict")
     call(404, "GET /…", repo="strict")
     call(200, "GET /…", repo="strict-fork")
+    call(200, "POST /…/undelete", repo="strict")

@@ -46,7 +46,7 @@ impl Fixture {
         std::fs::create_dir(&store).unwrap();
         let settings = format!(
             "{SETTINGS}[goals]\nschedule = \"{QUIET_SCHEDULE}\"\n[jwt]\nissuers_file = \"{}\"\n\
-             [push]\npre_receive_hook = \"{}\"\npre_receive_timeout = \"30s\"\n\
+             [push]\nlease = \"5s\"\npre_receive_hook = \"{}\"\npre_receive_timeout = \"30s\"\n\
              [lfs]\nurl = \"{}\"\n{more_settings}",
             issuers_file.display(),
             hook.display(),
@@ -63,15 +63,26 @@ impl Fixture {
             addresses.push(fleet.add_router(&format!("rt-{number}"), &[]).git);
         }
         let agents: Vec<_> = fleet.agents.iter().map(|agent| agent.pid().to_string()).collect();
+        let routers: Vec<_> = fleet.routers.iter().map(|router| router.pid().to_string()).collect();
         let variables = vec![
             ("FLEET", root.display().to_string()),
             ("ROUTERS", addresses.join(" ")),
-            ("ROUTER_PID", fleet.routers[0].pid().to_string()),
+            ("ROUTER_PIDS", routers.join(" ")),
             ("AGENT_PIDS", agents.join(" ")),
             ("SSH_ADDRESS", ssh_address),
             ("OPERATOR_API", fleet.url.clone()),
         ];
         Self { fleet, issuer, variables, failures: Vec::new(), directory }
+    }
+
+    /// Appends a router with this environment to `ROUTERS`, but not to `ROUTER_PIDS`.
+    pub fn add_router(&mut self, environment: &[(&str, &str)]) {
+        let owned = environment.iter().map(|&(name, value)| (name.to_owned(), value.to_owned()));
+        self.fleet.environment = owned.collect();
+        let name = format!("rt-{}", self.fleet.routers.len() + 1);
+        let address = self.fleet.add_router(&name, &[]).git;
+        let (_, routers) = self.variables.iter_mut().find(|(name, _)| *name == "ROUTERS").unwrap();
+        *routers = format!("{routers} {address}");
     }
 
     /// Sets a variable for the following steps.
@@ -89,9 +100,13 @@ impl Fixture {
             "admin": self.issuer.sign("platform", json!({"admin": ["acme/**"]})),
             "writer": self.issuer.sign("ann", json!({"write": ["acme/*"]})),
             "reader": self.issuer.sign("rita", json!({"read": ["acme/*"]})),
-            "agent": self.issuer.sign("agent", limited),
+            "agent": self.issuer.sign("agent", limited.clone()),
             "limited_admin": self.issuer.sign("lee", json!({"admin": ["acme/*"], "refs": []})),
             "forker": self.issuer.sign("fay", json!({"read": ["acme/guarded"], "admin": ["fay/*"]})),
+            "both": self.issuer.sign("bo", json!({"admin": ["acme/*", "fay/*"]})),
+            "lister": self.issuer.sign("lis", json!({"admin": ["lis/*", "team/*"]})),
+            "ann_reading": self.issuer.sign("ann", json!({"read": ["acme/*"]})),
+            "ann_limited": self.issuer.sign("ann", limited),
             "outsider": self.issuer.sign("otto", json!({"admin": ["other/*"]})),
         });
         let call = format!(

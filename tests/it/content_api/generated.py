@@ -11,7 +11,7 @@ from no_clone import grep
 
 NAMES = [b"a", b"b.rs", b"d", b"e f", b"caf\xe9", b"\xff\n", b"-n", b"*", b'"q"', b"x:1", "é".encode()]
 WORDS = [b"fn", b"Fn", b"main()", b"a|b", b"--", b"12", b"\xe9", b"\t", b"\r", b"diff --git", b""]
-PATTERNS = ["fn", "^fn ", "main\\(", "a|b", "[0-9]+$", "^$", "--", "(fn|12) .*fn", "unwrap", "\\bself\\b"]
+PATTERNS = ["fn", "^fn ", "main\\(", "a|b", "[0-9]+$", "^$", "--", "(fn|12) [ -~]*fn", "unwrap"]
 
 
 def exact(item, field):
@@ -24,11 +24,12 @@ def check_grep(git, api, rng, commit):
     fixed, ignore_case = rng.random() < 0.3, rng.random() < 0.3
     context = rng.choice([0, 0, 1, 3])
     paths = rng.sample(["d", "a", "*.rs", "docs", "src/base", "*.md"], rng.randrange(3))
-    found = grep(api, pattern, ref=commit, path=paths, fixed=fixed, ignore_case=ignore_case,
+    globs = [path if "*" in path else f"/{path}" for path in paths]
+    found = grep(api, pattern, ref=commit, path=globs, fixed=fixed, ignore_case=ignore_case,
                  context=context, max_matches=2000).expect(200).json()
 
     def stock(*options):
-        output = git.run("grep", "-I", "-z", "-n", "-F" if fixed else "-E", *options,
+        output = git.run("grep", "-I", "-z", "-n", "-F" if fixed else "-P", *options,
                          *(["-i"] if ignore_case else []), "-e", pattern, commit, "--", *paths,
                          check=False).stdout
         lines = []

@@ -6,7 +6,7 @@ fixture.rs sets these variables:
   TOKENS                  signed tokens by role, as JSON
   PROGRAM, OPERATOR_API   the trued binary, and the controller's URL
   FLEET                   the fleet's directory
-  ROUTER_PID, AGENT_PIDS  the first router, and the agents of fs-1, fs-2 and fs-3
+  ROUTER_PIDS, AGENT_PIDS the routers, and the agents of fs-1, fs-2 and fs-3
 """
 
 import base64
@@ -145,9 +145,9 @@ def run(*command, stdin=b"", check=True):
     return result
 
 
-def trued(*arguments):
+def trued(*arguments, **options):
     command = [os.environ["PROGRAM"], "--url", os.environ["OPERATOR_API"], *arguments]
-    return run(*command).stdout
+    return run(*command, **options).stdout
 
 
 class Git:

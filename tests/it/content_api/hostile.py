@@ -47,7 +47,9 @@ def forbidden_looks_like_missing():
     for request, seen in zip(requests, missing["outsider"]):
         if request[1].startswith("/repos/"):
             same(seen[0], 404, request)
-            same(observe("admin", request), seen, request)
+            # This one is for a name without a repository, so it checks an admin's request.
+            if "/undelete" not in request[1]:
+                same(observe("admin", request), seen, request)
     api = create("secret")
     before = api.refs()
     for role in roles:
@@ -93,7 +95,7 @@ def names_are_never_options():
 
 
 def router_memory():
-    with open(f"/proc/{os.environ['ROUTER_PID']}/status") as status:
+    with open(f"/proc/{os.environ['ROUTER_PIDS'].split()[0]}/status") as status:
         return int(re.search(r"RssAnon:\s*(\d+)", status.read())[1]) * 1024
 
 

@@ -5,10 +5,10 @@ import re
 from harness import Client, create, same
 
 # These describe the lists as they are.
-OBEYED = {"type=all", "sort=full_name", "direction=asc", "sort=oldest"}
+OBEYED = {"type=all", "sort=oldest", "visibility=all"}
 OBEYED_MEDIA = {"raw", "object", "sha", "diff"}
 # These change nothing in Git, whatever their value.
-HARMLESS = {"description", "homepage"}
+HARMLESS = {"homepage"}
 # For a new repository, these are GitHub's defaults.
 DEFAULTS = {"has_downloads", "has_issues", "has_projects", "has_wiki"}
 

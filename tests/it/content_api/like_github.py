@@ -50,13 +50,6 @@ def file_is_written_at_its_own_url():
         api.send("PUT", f"/contents/new-{number}?ref={ref}", body).expect(status)
 
 
-def rename_is_refused_as_such():
-    api = create("named")
-    refusal = api.send("PATCH", "", {"name": "other"}).expect(422).json()["message"]
-    assert "renames are not supported here" in refusal, refusal
-    api.send("PATCH", "", {"name": "named"}).expect(200)
-
-
 def fork_names_its_source():
     api = create("source")
     api.send("POST", "/forks?organization=acme", {"name": "child"}).expect(202)

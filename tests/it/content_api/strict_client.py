@@ -18,7 +18,8 @@ REPOSITORY = "/repos/{owner}/{repo}"
 PARAMETER = re.compile(r"\{(\w+)\}")
 
 # The only routes that are not validated.
-OWN_ROUTES = {"GET /openapi.json", "GET /…/grep", "POST /…/commits"}
+OWN_ROUTES = {"GET /openapi.json", "GET /…/grep", "POST /…/commits", "POST /…/undelete",
+              "POST /…/purge-unreachable"}
 # GitHub's routes never return these.
 OWN_STATUSES = {("POST /…/merges", 200)}
 # GitHub serves these, but describes only the routes whose responses they share.

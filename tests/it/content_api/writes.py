@@ -132,7 +132,7 @@ def paths_and_owners():
         same(api.raw(f"/contents/{new}"), b"text")
     same([len(api.get(f"/commits?path={path}")) for path in [".", "./d/a"]], [4, 3])
     same(api.get("/compare/acme:main~1...acme:main")["ahead_by"], 1)
-    assert b"across repositories" in api.send("GET", "/compare/main...other:main").expect(404).body
+    assert b"no fork or parent" in api.send("GET", "/compare/main...other:main").expect(404).body
 
 
 def default_branch():
@@ -144,8 +144,9 @@ def default_branch():
     change = {"name": "default", "default_branch": "next/one", "private": True}
     for role in ["reader", "writer", "limited_admin"]:
         api.using(role).send("PATCH", "", change).expect(403)
-    for fields in [{"name": "other"}, {"private": False}, {"expected_head": api.tip()}]:
+    for fields in [{"private": False}, {"expected_head": api.tip()}]:
         api.send("PATCH", "", change | fields).expect(422)
+    api.send("PATCH", "", change | {"name": "out-of-the-rule"}).expect(403)
     for branch in ["absent", "", "HEAD", "../tags/v1", "main\n"]:
         api.send("PATCH", "", {"default_branch": branch}).expect(422)
     api.send("PATCH", "", {"name": "default", "private": False}).expect(422)

@@ -243,7 +243,7 @@ impl PushAgents {
             permit: permit(RefWrite::Grow, base.id),
             router: "gone",
             base_version: base.version,
-            push: PushEntry { pusher: "", origin: None, commands },
+            push: PushEntry { pusher: "", origin: None, key: None, commands },
             batched: &[],
             new,
             ready: &self.ids,

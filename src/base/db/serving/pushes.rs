@@ -40,6 +40,7 @@ pub(crate) use adopt::{abort_open_push, make_authoritative};
 pub use history::{
     CommandFilter, FleetLogFilter, LogFilter, PushRecord, read, search_fleet_log, search_log,
 };
+pub use keys::{IdempotencyKey, KeyedPush, by_key};
 pub use recovery::{ClaimedPush, OwnPush, close_recovered, mark_undecided, take_over};
 pub(crate) use state::locked_state;
 pub use state::{BlockingPush, PushBlockers, PushState, WriteLock, blockers, replicas, state};
@@ -47,6 +48,7 @@ pub use state::{BlockingPush, PushBlockers, PushState, WriteLock, blockers, repl
 mod adopt;
 pub mod barrier;
 mod history;
+mod keys;
 mod recovery;
 pub mod rewind;
 mod state;
@@ -115,6 +117,8 @@ pub struct PushEntry<'a> {
     /// `None` unless a Git client or a client of the content API pushed.
     #[serde(flatten)]
     pub origin: Option<&'a PushOrigin>,
+    #[serde(flatten)]
+    pub key: Option<&'a IdempotencyKey>,
     /// The accepted ref updates.
     pub commands: &'a [RefCommand],
 }
@@ -180,6 +184,8 @@ pub enum OpenOutcome {
     Busy(BlockingPush),
     /// Too few replicas are available for a write quorum.
     NoQuorum(QuorumUnavailable),
+    /// Another push has the idempotency key of one of these.
+    KeyTaken,
 }
 
 /// Opens a push and chooses its voters.
@@ -213,9 +219,11 @@ async fn try_open(db: &Database, request: &OpenPushRequest<'_>) -> Result<OpenOu
         Ok(participants) => participants,
         Err(shortfall) => return Ok(OpenOutcome::NoQuorum(shortfall)),
     };
-    let id = insert(&mut tx, request, epoch, &participants.voters).await?;
-    if !request.batched.is_empty() {
-        insert_batched(&mut tx, id, request.batched).await?;
+    let Some(id) = insert(&mut tx, request, epoch, &participants.voters).await? else {
+        return Ok(OpenOutcome::KeyTaken);
+    };
+    if !request.batched.is_empty() && !insert_batched(&mut tx, id, request.batched).await? {
+        return Ok(OpenOutcome::KeyTaken);
     }
     tx.commit().await?;
     Ok(OpenOutcome::Open(OpenPush {
@@ -257,20 +265,24 @@ async fn next_epoch(tx: &mut Tx, repository: RepositoryId, min_epoch: i64) -> Re
     .await
 }
 
-/// Inserts the open push and returns its ID.
+/// Inserts the open push and returns its ID, unless its key is taken.
 async fn insert(
     tx: &mut Tx,
     request: &OpenPushRequest<'_>,
     epoch: i64,
     voters: &[FileserverId],
-) -> Result<i64> {
+) -> Result<Option<i64>> {
     tx.query(
         r"/* pushes::open */
           INSERT INTO pushes
                  (repository_id, state, base_version, epoch, router, commands, new_checksum,
-                  checksum_key, voters, opened_at, lease_until, pusher, address, credential)
-          SELECT $1, 'open', $2, $3, $4, $5, $6, $7, $8, now, now + $9, $10, $11, $12
+                  checksum_key, voters, opened_at, lease_until, pusher, address, credential,
+                  idempotency_key, request_digest)
+          SELECT $1, 'open', $2, $3, $4, $5, $6, $7, $8, now, now + $9, $10, $11, $12, $13, $14
             FROM clock
+           WHERE true
+              ON CONFLICT (idempotency_key) WHERE idempotency_key IS NOT NULL AND state <> 'aborted'
+              DO NOTHING
           RETURNING id",
     )
     .bind(request.permit.id())
@@ -285,23 +297,34 @@ async fn insert(
     .bind(request.push.pusher)
     .bind(request.push.origin.map(|origin| origin.address.to_string()))
     .bind(request.push.origin.and_then(|origin| origin.credential.as_deref()))
-    .scalar()
+    .bind(request.push.key.map(|key| key.key.as_str()))
+    .bind(request.push.key.map(|key| key.digest.as_str()))
+    .optional_scalar()
     .await
 }
 
-/// Inserts the other pushes of a batch, copying the shared columns from the open push.
-async fn insert_batched(tx: &mut Tx, open_id: i64, batched: &[PushEntry<'_>]) -> Result<()> {
+/// Inserts the other pushes of a batch, copying the shared columns from the open push. Returns
+/// `false` if the key of one is taken.
+async fn insert_batched(tx: &mut Tx, open_id: i64, batched: &[PushEntry<'_>]) -> Result<bool> {
     let sql = r"/* pushes::insert_batched */
         INSERT INTO pushes
                (repository_id, state, base_version, epoch, router, voters, opened_at,
-                lease_until, pusher, address, credential, commands)
+                lease_until, pusher, address, credential, commands, idempotency_key, request_digest)
         SELECT u.repository_id, 'batched', u.base_version, u.epoch, u.router, u.voters,
-               u.opened_at, u.lease_until, e.pusher, e.address, e.credential, e.commands
+               u.opened_at, u.lease_until, e.pusher, e.address, e.credential, e.commands, e.key,
+               e.digest
           FROM pushes u,
-               {ROWS $2 AS e (pusher TEXT, address TEXT, credential TEXT, commands JSONB)}
-         WHERE u.id = $1";
-    tx.query(sql).bind(open_id).bind(Json(batched)).execute().await?;
-    Ok(())
+               {ROWS $2 AS e (pusher TEXT,
+                              address TEXT,
+                              credential TEXT,
+                              commands JSONB,
+                              key TEXT,
+                              digest TEXT)}
+         WHERE u.id = $1
+            ON CONFLICT (idempotency_key) WHERE idempotency_key IS NOT NULL AND state <> 'aborted'
+            DO NOTHING";
+    let inserted = tx.query(sql).bind(open_id).bind(Json(batched)).execute().await?;
+    Ok(usize::try_from(inserted) == Ok(batched.len()))
 }
 
 /// Renews a push's lease. Returns `false` if the push was closed or taken over.

@@ -12,6 +12,7 @@ use trued_model::Timestamp;
 use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::record::RecordedPrune;
 use trued_model::step::Step;
+use trued_model::wire::push::RefCommand;
 use trued_model::write_gate::{Permit, Purge};
 
 use super::backups::{self, BackupKind};
@@ -159,6 +160,25 @@ pub async fn replaced_tips(db: &Database, id: RepositoryId, version: i64) -> Res
          ORDER BY u.id {postgres: + 0} DESC
          LIMIT 50000";
     db.read(sql).bind(id).bind(version).scalars().await
+}
+
+/// Returns the first `limit` updates of existing refs in the push log, oldest first.
+pub async fn logged_updates(
+    db: &Database,
+    id: RepositoryId,
+    limit: i64,
+) -> Result<Vec<RefCommand>> {
+    let sql = r"/* prunes::logged_updates */
+        SELECT c.value
+          FROM pushes u
+         CROSS JOIN {sqlite: json_each}{postgres: jsonb_array_elements}(u.commands) c
+         WHERE u.repository_id = $1
+           AND u.state <> 'aborted'
+           AND c.value -> 'old' ->> 'oid' IS NOT NULL
+         ORDER BY u.id {postgres: + 0}
+         LIMIT $2";
+    let rows: Vec<(Json<RefCommand>,)> = db.read(sql).bind(id).bind(limit).fetch_all().await?;
+    Ok(rows.into_iter().map(|(Json(update),)| update).collect())
 }
 
 /// Records that a fileserver was pruned for `request` and has no quarantined replica left. It stays

@@ -89,6 +89,7 @@ impl<R: EngineRow> sqlx::FromRow<'_, R> for RecordRow {
             former_names: BTreeMap::new(),
             parent: row.read("parent_id")?,
             head_pinned: row.read("head_pinned")?,
+            description: row.read("description")?,
             mirror,
             purged_lfs: BTreeSet::new(),
             prune: pruned_at
@@ -108,7 +109,7 @@ pub async fn load(db: &Database, ids: &[RepositoryId]) -> Result<Vec<RepositoryR
     let sql = r"/* records::load */
         SELECT p.id, p.record_version, p.created_at, p.replication_factor, p.parent_id,
                p.head_pinned, m.url, m.refs, m.interval_ms, m.max_staleness_ms, m.protected,
-               c.credentials,
+               p.description, c.credentials,
                (SELECT h.reason
                   FROM mirror_holds h
                  WHERE h.repository_id = p.id AND h.kind = 'replaced') AS replaced,

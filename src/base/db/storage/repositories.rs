@@ -8,7 +8,6 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use trued_model::attempt::{Attempt, FactorChange};
-use trued_model::audit::AuditAction;
 use trued_model::fleet::{Replica, Repository};
 use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::write_gate::{Configure, Permit, Remove, Rename, Undelete};
@@ -17,7 +16,6 @@ use trued_model::{Millis, Timestamp};
 use super::backups::{self, BackupKind};
 use super::purges::tombstone_if_empty;
 use super::{records, replicas};
-use crate::access::audit::AuditEvent;
 use crate::engine::transaction::{Transactional, Tx, retry_conflicts};
 use crate::engine::values::Ids;
 use crate::policy::fleet_settings;
@@ -33,12 +31,13 @@ pub use import::{
     Import, abandon_import, begin_import, finish_import, finish_restore, replan_import,
 };
 pub use lineage::{Descendant, descendants, parent_of};
-pub use summary::{RepositorySummary, fork_summaries, summaries, summary};
+pub use summary::{RepositorySummary, fork_summaries, set_description, summaries, summary};
 pub use trued_model::fleet::MAX_REPLICATION_FACTOR;
 
 pub mod forking;
 mod import;
 mod lineage;
+pub mod requested;
 mod summary;
 pub mod unfinished;
 
@@ -396,33 +395,6 @@ const LOST_PURGE_GRACE: Duration = Duration::from_mins(2);
 /// Fails if the repository does not exist.
 pub async fn remove(db: &dyn Transactional, permit: Permit<Remove>) -> Result<Repository> {
     retry_conflicts(|| try_remove(db, permit.id(), None)).await
-}
-
-/// A removal that an operator or a client has requested.
-#[derive(Debug)]
-pub struct RequestedRemoval<'a> {
-    permit: Permit<Remove>,
-    name: &'a str,
-    pub replica_count: usize,
-}
-
-impl<'a> RequestedRemoval<'a> {
-    /// Reads what the audit entry records. Changes nothing.
-    pub async fn prepare(db: &Database, permit: Permit<Remove>, name: &'a str) -> Result<Self> {
-        Ok(Self { permit, name, replica_count: replicas_of(db, &[permit.id()]).await?.len() })
-    }
-
-    /// Runs [`remove`] in one transaction with its audit entry.
-    pub async fn commit(self, db: &Database, actor: &str, reason: &str) -> Result<()> {
-        let audited = db.with_audit(&AuditEvent {
-            actor,
-            action: AuditAction::RepoRemove,
-            subject: self.name,
-            reason: Some(reason),
-            detail: serde_json::json!({ "id": self.permit.id(), "replicas": self.replica_count }),
-        });
-        remove(&audited, self.permit).await.map(drop)
-    }
 }
 
 /// Like [`remove`], for an attempt whose goal returned the repository after `checked` was read.

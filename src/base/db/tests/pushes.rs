@@ -58,7 +58,7 @@ async fn try_open_batch(
         permit: permit(RefWrite::Grow, id),
         router: "r1",
         base_version,
-        push: PushEntry { pusher: "ann", origin: None, commands: &commands },
+        push: PushEntry { pusher: "ann", origin: None, key: None, commands: &commands },
         batched,
         new,
         ready,
@@ -171,13 +171,58 @@ on_each_engine! {
         }
     }
 
+    async fn a_key_belongs_to_one_push_until_that_aborts(db) {
+        let on = fileservers(db, 3).await;
+        let commands = commands();
+        let key = pushes::IdempotencyKey { key: "k".to_owned(), digest: "d".to_owned() };
+        let keyed = PushEntry { pusher: "ann", origin: None, key: Some(&key), commands: &commands };
+        let first = repository(db, "first", 3, &on).await.id;
+        let second = repository(db, "second", 3, &on).await.id;
+        let state = async || pushes::by_key(db, &key).await.unwrap().map(|push| push.is_committed);
+
+        assert_eq!(try_open_batch(db, first, 1, &on, &[keyed, keyed]).await, OpenOutcome::KeyTaken);
+        assert_eq!(state().await, None);
+        let OpenOutcome::Open(open) = try_open_batch(db, first, 1, &on, &[keyed]).await else {
+            panic!("the key is free");
+        };
+        assert_eq!(state().await, Some(false));
+        let request = OpenPushRequest {
+            permit: permit(RefWrite::Grow, second),
+            router: "r2",
+            base_version: 1,
+            push: keyed,
+            batched: &[],
+            new: test_checksum(2),
+            ready: &on,
+            lease: LEASE,
+            min_epoch: 0,
+        };
+        assert_eq!(pushes::open(db, &request).await.unwrap(), OpenOutcome::KeyTaken);
+        assert!(pushes::abort(db, closing(first, &open), &[]).await.unwrap());
+
+        for commits in [false, true] {
+            let OpenOutcome::Open(open) = pushes::open(db, &request).await.unwrap() else {
+                panic!("an aborted push keeps its key");
+            };
+            let push = closing(second, &open);
+            if commits {
+                assert!(pushes::commit(db, push, &request.new, &on, ByteSize::ZERO).await.unwrap());
+            } else {
+                assert!(pushes::abort(db, push, &[]).await.unwrap());
+            }
+            assert_eq!(state().await, commits.then_some(true));
+        }
+        assert_eq!(try_open_batch(db, first, 1, &on, &[keyed]).await, OpenOutcome::KeyTaken);
+        assert_eq!(pushes::by_key(db, &key).await.unwrap().unwrap().commands.0, commands);
+    }
+
     async fn batched_pushes_close_with_open_push(db) {
         let on = fileservers(db, 3).await;
         let one = commands();
         let two = [commands(), commands()].concat();
         let batched = [
-            PushEntry { pusher: "bob \"b\"", origin: None, commands: &two },
-            PushEntry { pusher: "", origin: None, commands: &one },
+            PushEntry { pusher: "bob \"b\"", origin: None, key: None, commands: &two },
+            PushEntry { pusher: "", origin: None, key: None, commands: &one },
         ];
         let open_batch = async |name: &str| {
             let id = repository(db, name, 3, &on).await.id;

@@ -39,7 +39,12 @@ async fn open(
     let commands = vec![command; 1_001];
     let entries: Vec<_> = batch
         .iter()
-        .map(|&(pusher, count)| PushEntry { pusher, origin: None, commands: &commands[..count] })
+        .map(|&(pusher, count)| PushEntry {
+            pusher,
+            origin: None,
+            key: None,
+            commands: &commands[..count],
+        })
         .collect();
     let base_version = repositories::by_id(db, id).await.unwrap().unwrap().version;
     let request = OpenPushRequest {

@@ -237,3 +237,8 @@ impl LabelOwner {
         }
     }
 }
+
+pub async fn of_repository(db: &Database, id: RepositoryId) -> Result<Labels> {
+    let found = of(db, LabelOwner::Repository, vec![id.0]).await?;
+    Ok(found.into_values().next().unwrap_or_default())
+}

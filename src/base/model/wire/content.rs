@@ -182,13 +182,19 @@ pub enum ObjectQuery<Name> {
     CheckTree { parent: Option<Name>, tree: String, objects: NewObjects },
     /// Gives [`Answer::Applied`], or is refused with the reason of `git apply`.
     Apply { parent: Option<Name>, patch: GitBytes, commit: NewCommit },
+    /// Gives [`Answer::Commits`] with those of these IDs that a visible ref reaches.
+    Reachable { commits: Vec<String> },
+    /// Gives [`Answer::LfsObjects`] for the pointers that `commit` reaches and `known` do not.
+    LfsPointers { commit: Name, known: Vec<String> },
+    /// Answers `query` as if the replica also had the objects of a pack, which may be thin.
+    WithPack { pack: GitBytes, query: Box<ObjectQuery<Name>> },
 }
 
 impl<Name> ObjectQuery<Name> {
     /// Replaces each name, or returns the first error.
     pub fn try_map<Resolved, Error>(
         self,
-        mut resolve: impl FnMut(Name) -> Result<Resolved, Error>,
+        resolve: &mut impl FnMut(Name) -> Result<Resolved, Error>,
     ) -> Result<ObjectQuery<Resolved>, Error> {
         Ok(match self {
             Self::Path { commit, path, max_size, page } => {
@@ -247,6 +253,13 @@ impl<Name> ObjectQuery<Name> {
             Self::Apply { parent, patch, commit } => {
                 ObjectQuery::Apply { parent: parent.map(resolve).transpose()?, patch, commit }
             }
+            Self::Reachable { commits } => ObjectQuery::Reachable { commits },
+            Self::LfsPointers { commit, known } => {
+                ObjectQuery::LfsPointers { commit: resolve(commit)?, known }
+            }
+            Self::WithPack { pack, query } => {
+                ObjectQuery::WithPack { pack, query: Box::new(query.try_map(resolve)?) }
+            }
         })
     }
 }
@@ -266,11 +279,11 @@ pub struct HistoryFilter {
 /// What to look for in the text files of a commit. The caller has validated it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Search {
-    /// A POSIX extended regular expression, unless `is_fixed`.
+    /// A regular expression in the syntax of ripgrep, unless `is_fixed`.
     pub pattern: GitBytes,
     pub is_fixed: bool,
     pub ignores_case: bool,
-    /// Files, directories or globs, from the root. Empty selects every file.
+    /// Globs of ripgrep, or directories. Empty selects every file.
     pub included: Vec<GitBytes>,
     pub excluded: Vec<GitBytes>,
     /// Lines before and after each match.
@@ -309,15 +322,17 @@ pub enum ArchiveFormat {
     Zip,
 }
 
-/// Which parents the commit of a merge has. Its tree is the same.
+/// Which commit a merge makes. Its tree is the same.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
-#[serde(rename_all = "lowercase")]
+#[serde(rename_all = "kebab-case")]
 pub enum MergeMethod {
-    /// The base and the head.
+    /// One whose parents are the base and the head.
     #[default]
     Merge,
-    /// Only the base.
+    /// One whose only parent is the base.
     Squash,
+    /// None. The base moves to the head, which must contain it.
+    FastForward,
 }
 
 /// The first line of the output of a [`ContentQuery`].
@@ -365,6 +380,9 @@ pub enum Answer {
     Tag(Box<Tag>),
     History(HistoryPage),
     CommitCount(usize),
+    Commits(Vec<String>),
+    /// The ID and the size of each.
+    LfsObjects(Vec<(String, ByteSize)>),
     Comparison(Box<Comparison>),
     /// The archive follows.
     Archive {
@@ -680,7 +698,8 @@ pub enum MergeResult {
     /// `base` already contains `head`, or a squash would not change its tree.
     UpToDate,
     Conflict(Paged<TreePath>),
-    /// The new commit. A pack of the objects that its parents do not reach follows.
+    /// The new commit. A pack of the objects that the replica may lack follows, unless it is a
+    /// fast-forward.
     Merged(Box<Commit>),
 }
 

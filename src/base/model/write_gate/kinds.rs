@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use crate::id::RepositoryId;
+use crate::published::owner_of;
 use crate::record::RepositoryRecord;
 
 /// A kind of write.
@@ -96,6 +97,12 @@ impl Write for Undelete {
 pub enum Rename {
     SameOwner,
     AnyOwner,
+}
+
+impl Rename {
+    pub fn between(old: &str, new: &str) -> Self {
+        if owner_of(old) == owner_of(new) { Self::SameOwner } else { Self::AnyOwner }
+    }
 }
 
 impl Write for Rename {

@@ -9,7 +9,6 @@ use crate::loaded_goals::goals_with_step;
 use crate::lookup::find_repository;
 use crate::state::Admin;
 use crate::validate::reason;
-use serde_json::json;
 use std::collections::BTreeSet;
 use trued_api_types::{
     ChangeResponse, PendingFileserver, PendingWorker, PurgeLfsRequest, PurgeLfsResponse,
@@ -19,7 +18,6 @@ use trued_db::reconcile::recovery_hold;
 use trued_db::report::rows::PendingPruneState;
 use trued_db::storage::prunes::{self, Before, OlderBackups, PendingPrune, workers};
 use trued_db::storage::{backups, quarantine, repositories};
-use trued_model::audit::AuditAction;
 use trued_model::goal::GoalEvent;
 use trued_model::humanize::{format_count, format_duration};
 use trued_model::id::RepositoryId;
@@ -76,9 +74,7 @@ pub async fn request(
         Ok(unchanged(message))
     };
     let write = async {
-        let detail = json!({ "id": id, "version": repository.version, "backups": request.backups });
-        let db = change.audited(AuditAction::RepoPurgeUnreachable, name, detail);
-        prunes::request(&db, permit, older, &goals).await?;
+        change.requester().purge_unreachable(&repository, permit, older, &goals).await?;
         admin.trigger.raise(GoalEvent::Requested);
         let message = format!("purge of the unreachable objects of {name} requested{forks}");
         Ok(changed(message))

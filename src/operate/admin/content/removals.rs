@@ -8,19 +8,16 @@ use crate::gate;
 use crate::lookup::{find_repository, removed_repository};
 use crate::state::Admin;
 use crate::validate::reason;
-use serde_json::json;
 use trued_api_types::{
     ChangeResponse, RemoveRepositoryRequest, RenameRepositoryRequest, UndeleteRepositoryRequest,
 };
 use trued_db::DatabaseError;
-use trued_db::storage::repositories::{self, RequestedRemoval};
+use trued_db::storage::repositories;
 use trued_goals::session::Assumption;
-use trued_model::audit::AuditAction;
 use trued_model::fleet::Repository;
 use trued_model::humanize::format_count;
 use trued_model::id::RepositoryId;
 use trued_model::operator::{Operator, OperatorRole};
-use trued_model::published::owner_of;
 use trued_model::write_gate::{Remove, Rename, Undelete};
 
 /// Removes a repository. It can be undeleted until it is purged.
@@ -33,8 +30,7 @@ pub async fn remove(
     let reason = reason(&request.reason)?;
     let repository = find_repository(admin, &name).await?;
     let permit = gate::permit(admin, &operator, Remove, repository.id).await?;
-    let removal = RequestedRemoval::prepare(&admin.db, permit, &repository.name).await?;
-    let replica_count = removal.replica_count;
+    let replica_count = repositories::replicas_of(&admin.db, &[repository.id]).await?.len();
     let forks = forks::notice(admin, repository.id).await?;
 
     let change = Change::new(&admin.db, &operator.name, Some(reason), request.dry_run);
@@ -46,7 +42,7 @@ pub async fn remove(
         format_count(replica_count, "replica")
     );
     let write = async {
-        removal.commit(&admin.db, &operator.name, reason).await?;
+        change.requester().remove(permit, &repository.name).await?;
         let unstored = recovery::store_record(admin, repository.id).await?;
         let message = format!(
             "repository {} ({}) is removed and its name is free; `trued repo undelete {}` restores \
@@ -94,9 +90,7 @@ pub async fn undelete(
         Ok(unchanged(format!("repository {id} would be restored as {new_name}{notice}")))
     };
     let write = async {
-        let detail = json!({ "id": repository.id, "was": repository.name });
-        let db = change.audited(AuditAction::RepoUndelete, new_name, detail);
-        repositories::undelete(&db, repository.id, &permit).await.map_err(with_hint)?;
+        change.requester().undelete(&repository, &permit).await.map_err(with_hint)?;
         let unstored = recovery::store_record(admin, repository.id).await?;
         let message = format!(
             "repository {} is restored as {new_name}; its replicas will be \
@@ -144,8 +138,7 @@ pub async fn rename(
         let message = format!("repository {} already has that name", repository.id);
         return Ok(unchanged(message));
     }
-    let is_transfer = owner_of(&request.name) != owner_of(&repository.name);
-    let write = if is_transfer { Rename::AnyOwner } else { Rename::SameOwner };
+    let write = Rename::between(&repository.name, &request.name);
     let permit =
         gate::permit_name(admin, &operator, write, &request.name, Some(repository.id)).await?;
 
@@ -157,9 +150,7 @@ pub async fn rename(
         Ok(unchanged(format!("{} would be renamed to {}{notice}", repository.name, request.name)))
     };
     let write = async {
-        let detail = json!({ "id": repository.id, "was": repository.name, "is": request.name });
-        let db = change.audited(AuditAction::RepoRename, &request.name, detail);
-        repositories::rename(&db, repository.id, &permit).await?;
+        change.requester().rename(&repository, &permit).await?;
         let unstored = recovery::store_record(admin, repository.id).await?;
         Ok(changed(format!("{} renamed to {}{unstored}{notice}", repository.name, request.name)))
     };

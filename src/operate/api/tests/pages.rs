@@ -151,7 +151,7 @@ async fn repository_page_shows_push_log_mirror_and_backups() {
             permit: permit(RefWrite::Grow, id),
             router: "rt-1",
             base_version: repository.version,
-            push: PushEntry { pusher: "alice", origin: None, commands: &[command] },
+            push: PushEntry { pusher: "alice", origin: None, key: None, commands: &[command] },
             batched: &[],
             new: Checksum { key: 1, sum: [8; 32] },
             ready: &[1, 2, 3].map(FileserverId),

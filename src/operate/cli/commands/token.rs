@@ -80,7 +80,7 @@ pub struct CreateArgs {
     /// Git: repositories that it may read and push to.
     #[arg(long, value_name = "PATTERN", num_args = 1..)]
     write: Vec<String>,
-    /// Git: repositories that it may also create and delete.
+    /// Git: repositories that it may also create, rename, delete and purge.
     #[arg(long, value_name = "PATTERN", num_args = 1..)]
     admin: Vec<String>,
     /// Join: number of components that may join. Defaults to 1.

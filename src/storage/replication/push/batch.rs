@@ -417,6 +417,7 @@ async fn open(
         .map(|Member { waiter, validated, .. }| PushEntry {
             pusher: &waiter.push.staged.client().user,
             origin: waiter.push.access_check.as_ref().and_then(|check| check.origin()),
+            key: waiter.push.request.key.as_ref(),
             commands: &validated.commands,
         })
         .collect();
@@ -445,6 +446,10 @@ async fn open(
         OpenOutcome::Paused => Err(QueueStep::Paused),
         OpenOutcome::VersionChanged => Err(QueueStep::behind_other_pushes()),
         OpenOutcome::Busy(ahead) => Err(QueueStep::Blocked(ahead)),
+        OpenOutcome::KeyTaken if members.len() > 1 => Err(QueueStep::RetryAlone),
+        OpenOutcome::KeyTaken => Err(QueueStep::refused(Refusal::held(
+            "another try of this write is running: try again",
+        ))),
         OpenOutcome::NoQuorum(error) => {
             coordinator.metrics.quorum_missed();
             Err(QueueStep::refused(Refusal::unavailable(format!("{error}: try again"))))

@@ -5,6 +5,7 @@
 
 use bytes::Bytes;
 use std::collections::BTreeSet;
+use trued_db::serving::pushes::IdempotencyKey;
 use trued_git::pktline::{Packet, PacketError, PktLineReader};
 use trued_model::checksum::RefTarget;
 use trued_model::fleet::ObjectFormat;
@@ -66,6 +67,7 @@ pub struct ReceivePackRequest {
     pub by_server: bool,
     /// The client wants no update that discards history. Git checks that by itself.
     pub fast_forward_only: bool,
+    pub key: Option<IdempotencyKey>,
 }
 
 impl ReceivePackRequest {

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use trued_db::Database;
 use trued_db::storage::lfs;
-use trued_db::topology::labels::{self, LabelOwner};
+use trued_db::topology::labels;
 use trued_model::humanize::{escape_control_chars, format_list};
 use trued_model::id::RepositoryId;
 use trued_model::lfs::{LfsState, StoreChoice};
@@ -55,11 +55,8 @@ async fn missing_paths(
     if !pointers.is_empty() && lfs::choice::read(db).await? == StoreChoice::Off {
         pointers.clear();
     }
-    if !pointers.is_empty() {
-        let found = labels::of(db, LabelOwner::Repository, vec![id.0]).await?;
-        if found.values().any(|labels| labels.0.contains_key(OPT_OUT)) {
-            pointers.clear();
-        }
+    if !pointers.is_empty() && labels::of_repository(db, id).await?.0.contains_key(OPT_OUT) {
+        pointers.clear();
     }
     Ok(pointers.into_iter().map(|pointer| pointer.path).collect())
 }

@@ -37,7 +37,7 @@ pub(super) enum QueueStep {
     WaitFor(Awaited),
     /// An earlier push is still open.
     Blocked(BlockingPush),
-    /// The batch failed its vote or got no memory. Try again alone.
+    /// The batch failed its vote, got no memory or has a repeated write. Try again alone.
     RetryAlone,
 }
 

@@ -17,6 +17,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use trued_db::route_leases;
+use trued_db::serving::pushes::IdempotencyKey;
 use trued_db::storage::repositories;
 use trued_model::ByteSize;
 use trued_model::checksum::RefTarget;
@@ -43,6 +44,7 @@ struct ServerPush<'a> {
     atomic: bool,
     pack: Option<ByteStream>,
     checks: PackChecks,
+    key: Option<IdempotencyKey>,
 }
 
 /// Updates refs, checking each old value. With `atomic`, updates all or none. Continues if the
@@ -55,7 +57,14 @@ pub async fn update_refs(
     atomic: bool,
 ) -> Result<RefUpdateResults, RefUpdateError> {
     let snapshot = read_snapshot(coordinator, permit.id()).await?;
-    let push = ServerPush { actor, commands, atomic, pack: None, checks: PackChecks::LfsPointers };
+    let push = ServerPush {
+        actor,
+        commands,
+        atomic,
+        pack: None,
+        checks: PackChecks::LfsPointers,
+        key: None,
+    };
     push_commands(coordinator, &snapshot, push).await
 }
 
@@ -69,7 +78,8 @@ pub async fn update_refs_with_pack(
     pack: Option<ByteStream>,
 ) -> Result<(), RefUpdateError> {
     let snapshot = read_snapshot(coordinator, permit.id()).await?;
-    let push = ServerPush { actor, commands, atomic: true, pack, checks: PackChecks::Lenient };
+    let push =
+        ServerPush { actor, commands, atomic: true, pack, checks: PackChecks::Lenient, key: None };
     require_all(push_commands(coordinator, &snapshot, push).await?)
 }
 
@@ -116,8 +126,14 @@ pub async fn populate(
         route_leases::wait_for_outdated(&coordinator.database, permit.id()).await;
         return Ok(());
     }
-    let push =
-        ServerPush { actor, commands, atomic: true, pack: Some(pack), checks: PackChecks::Lenient };
+    let push = ServerPush {
+        actor,
+        commands,
+        atomic: true,
+        pack: Some(pack),
+        checks: PackChecks::Lenient,
+        key: None,
+    };
     require_all(push_commands(coordinator, &snapshot, push).await?)
 }
 
@@ -159,6 +175,7 @@ pub async fn set_head(
     permit: Permit<RefWrite>,
     actor: &str,
     branch: &str,
+    key: Option<&IdempotencyKey>,
 ) -> Result<(), RefUpdateError> {
     let new = RefTarget::Symbolic(branch.to_owned());
     let mut reason = String::new();
@@ -173,6 +190,7 @@ pub async fn set_head(
             atomic: true,
             pack: None,
             checks: PackChecks::Lenient,
+            key: key.cloned(),
         };
         match push_commands(coordinator, &snapshot, push).await?.pop() {
             Some((_, Some(rejection))) => reason = rejection,
@@ -212,7 +230,7 @@ async fn push_commands(
     snapshot: &PushSnapshot,
     push: ServerPush<'_>,
 ) -> Result<RefUpdateResults, RefUpdateError> {
-    let ServerPush { actor, commands, atomic, pack, checks } = push;
+    let ServerPush { actor, commands, atomic, pack, checks, key } = push;
     let started = Instant::now();
     if let Err(refusal) = check_writable(coordinator, snapshot, Actor::Server) {
         return drain_and_reject(pack, RefUpdateError::Push(refusal.reason)).await;
@@ -232,6 +250,7 @@ async fn push_commands(
         commands,
         capabilities,
         by_server: true,
+        key,
         ..ReceivePackRequest::default()
     };
     let client = Client::new(actor, Client::default().address);

@@ -404,7 +404,7 @@ on_each_engine! {
         let fleet = fleet(scratch, 3).await;
         let coordinator = &fleet.coordinator;
         let id = fleet.repository.id;
-        push::set_head(coordinator, permit(RefWrite::Override, id), "", "refs/heads/none").await.unwrap();
+        push::set_head(coordinator, permit(RefWrite::Override, id), "", "refs/heads/none", None).await.unwrap();
         let gone = RefCommand {
             name: name("refs/heads/main"),
             old: Some(RefTarget::Object(oid('a'))),

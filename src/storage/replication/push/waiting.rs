@@ -189,7 +189,7 @@ fn resolve_symrefs(
     });
     let commands = commands.collect();
     let options = request.options.clone();
-    ReceivePackRequest { commands, options, ..*request }
+    ReceivePackRequest { commands, options, key: None, ..*request }
 }
 
 /// Describes the repository's open push, if any, and recovers it if its router is gone.

@@ -13,6 +13,7 @@ mod errors;
 mod forks;
 mod grep;
 mod inputs;
+mod lifecycle;
 mod links;
 mod merges;
 mod objects;
@@ -129,14 +130,14 @@ async fn serve(
         argument,
     };
 
-    if !matches!(route.action, Action::Repository(..)) {
+    if !matches!(route.action, Action::Repository(..) | Action::Name(..)) {
         inputs::check(&route.request, &request)?;
     }
     match route.action {
-        Action::Repository(access, ref handler) => {
+        Action::Repository(access, ref handler) | Action::Name(access, ref handler) => {
             let is_write = method != Method::GET;
             let run = move |session: ContentSession| async move {
-                if !session.exists() {
+                if !session.exists() && matches!(route.action, Action::Repository(..)) {
                     return Err(ContentError::Git(GitError::NotFound));
                 }
                 inputs::check(&route.request, &request)?;

@@ -9,21 +9,27 @@ mod default_branch;
 mod error;
 mod forks;
 mod lfs;
+mod lifecycle;
 mod merge;
+mod once;
+mod packs;
+mod purge;
 mod refs;
+mod relatives;
 mod repository;
 mod sources;
 mod tree_edit;
 mod validate;
 
 use std::io;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
+use trued_db::serving::pushes::IdempotencyKey;
 use trued_db::serving::routing::Route;
 use trued_model::id::RepositoryId;
 use trued_model::request_counts::RequestOutcome;
@@ -42,7 +48,9 @@ pub use commit::{CommitChanges, CommitRequest, Committed};
 pub use error::ContentError;
 pub use forks::{Ancestry, ForkedRefs, NewFork};
 pub use merge::MergeRequest;
-pub use repository::{NO_REPLY_ADDRESS, NewRepository, RepositoryInfo};
+pub use refs::RefValue;
+pub use relatives::Located;
+pub use repository::{Description, NO_REPLY_ADDRESS, NewRepository, RepositoryInfo};
 pub use tree_edit::{EditAction, ExpectedFile, FileEdit, Source};
 
 /// Maximum size of a request body.
@@ -64,8 +72,8 @@ pub struct ContentCall {
 
 /// An authorized client's access to one repository name.
 ///
-/// If the repository does not exist, all operations but [`Self::create`] and [`Self::read_body`]
-/// return [`GitError::NotFound`], which is also what a client without access gets.
+/// If the repository does not exist, all operations but [`Self::create`], [`Self::undelete`] and
+/// [`Self::read_body`] return [`GitError::NotFound`], as for a client without access.
 pub struct ContentSession {
     backend: Arc<Backend>,
     context: RequestContext,
@@ -74,6 +82,7 @@ pub struct ContentSession {
     route: Mutex<Option<Arc<Route>>>,
     /// Whether `route` may list replicas that have missed a push which the next query must see.
     is_route_outdated: AtomicBool,
+    idempotency_key: OnceLock<IdempotencyKey>,
 }
 
 impl ContentSession {
@@ -88,6 +97,7 @@ impl ContentSession {
             account: backend.settings.memory.account(&context.client),
             route: Mutex::new(route),
             is_route_outdated: AtomicBool::new(false),
+            idempotency_key: OnceLock::new(),
             backend,
             context,
         }

@@ -6,7 +6,7 @@ mod objects;
 mod replicated;
 
 use axum::http::StatusCode;
-use futures::{StreamExt as _, TryStreamExt as _};
+use futures::{StreamExt as _, TryStreamExt as _, stream};
 use lookup::Availability;
 use objects::{RepositoryObjects, permit};
 use percent_encoding::utf8_percent_encode;
@@ -40,6 +40,9 @@ use crate::target::NAME_ESCAPES;
 /// How long an upload waits for memory, because git-lfs starts eight at once. It gives up after
 /// 30 s without progress.
 const UPLOAD_MEMORY_TIMEOUT: Duration = Duration::from_secs(20);
+/// Objects that a copy looks up at once, as git-lfs does.
+const COPY_BATCH: usize = 100;
+const CONCURRENT_COPIES: usize = 4;
 
 /// An LFS operation and its parameters.
 pub struct LfsRequest {
@@ -171,6 +174,46 @@ impl Backend {
             tally.count(RequestKind::Read, outcome, Circumstances::new(id, &error.to_string()));
         });
         Ok(hold(body.boxed(), buffers))
+    }
+
+    /// Gives `target` those of `objects` that it lacks and `source` has. A push decides whether it
+    /// can do without the others.
+    pub(super) async fn copy_lfs(
+        &self,
+        store: &LiveStore,
+        client: &Client,
+        source: &Route,
+        target: &Route,
+        objects: &[LfsObject],
+    ) -> Result<(), GitError> {
+        let from = &self.lfs_objects(store.clone(), source);
+        let to = &self.lfs_objects(store.clone(), target);
+        let memory = &self.settings.memory;
+        let copy = |(object, availability): (LfsObject, Availability)| async move {
+            match availability {
+                Availability::Stored(size) if size == object.size => {}
+                Availability::Damaged => {
+                    let oid = object.oid;
+                    return Err(GitError::Unavailable(format!("LFS object {oid} awaits a repair")));
+                }
+                _ => return Ok(()),
+            }
+            let too_large = self.lfs.as_deref().and_then(|lfs| size_violation(lfs, &object));
+            let write = to.check_upload(object, too_large).await?;
+            let needed = store.download_memory(object.size) + store.upload_memory(object.size);
+            let _buffers = memory.reserve_within(client, needed, UPLOAD_MEMORY_TIMEOUT).await?;
+            to.upload(write, object, from.download(client, object, 0).await?).await
+        };
+        for batch in objects.chunks(COPY_BATCH) {
+            let _buffers = memory.reserve(client, to.lookup_memory(batch.len(), Access::Write))?;
+            let mut found = to.look_up(batch.to_vec(), Access::Write).await?;
+            found
+                .retain(|(_, found)| matches!(found, Availability::Absent | Availability::Damaged));
+            let lacking = found.into_iter().map(|(object, _)| object).collect();
+            let copies = stream::iter(from.look_up(lacking, Access::Read).await?).map(copy);
+            copies.buffer_unordered(CONCURRENT_COPIES).boxed().try_collect::<()>().await?;
+        }
+        Ok(())
     }
 
     fn lfs_objects(&self, store: LiveStore, route: &Route) -> RepositoryObjects {

@@ -1,4 +1,4 @@
-//! Lists the repositories of one owner that a client may read.
+//! Lists the repositories that a client may read, of one owner or of all.
 //!
 //! A request examines a bounded number of names, so a page can be short or empty although more
 //! follow. Only the ranges that the client's patterns can match are read.
@@ -29,10 +29,26 @@ use crate::authorize::{Access, AuthDecision, AuthTarget, Authorizer, ClientCrede
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-#[derive(Debug)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct ListOrder {
+    pub by: SortKey,
+    pub is_descending: bool,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum SortKey {
+    /// Bytewise.
+    #[default]
+    Name,
+    Created,
+    Pushed,
+}
+
+#[derive(Debug, Clone)]
 pub struct ListRequest {
-    /// Selects the names that start with this and a slash.
-    pub owner: String,
+    /// Selects the names that start with this and a slash. `None` selects all that a token covers.
+    pub owner: Option<String>,
+    pub order: ListOrder,
     pub credentials: Option<ClientCredentials>,
     pub address: IpAddr,
     /// A name or a cursor, from which `page` counts.
@@ -44,7 +60,6 @@ pub struct ListRequest {
 
 #[derive(Debug)]
 pub struct RepositoryList {
-    /// In bytewise order of their names.
     pub found: Paged<RepositoryInfo>,
     pub key: CursorKey,
 }
@@ -107,7 +122,12 @@ impl RepositoryLister {
         let result = listed.await.unwrap_or_else(|_| {
             Err(ContentError::Unavailable("the listing timed out: try again".to_owned()))
         });
-        self.record(result, request.credentials.as_ref(), request.address, &request.owner)
+        self.record(
+            result,
+            request.credentials.as_ref(),
+            request.address,
+            request.owner.as_deref().unwrap_or_default(),
+        )
     }
 
     /// Returns the name of the client's user. Like a listing, it concerns no single repository.
@@ -163,6 +183,14 @@ impl RepositoryLister {
         address: IpAddr,
     ) -> Result<String, ContentError> {
         let _permit = self.begin_authorization(address)?;
+        self.name_user(credentials, address).await
+    }
+
+    async fn name_user(
+        &self,
+        credentials: &ClientCredentials,
+        address: IpAddr,
+    ) -> Result<String, ContentError> {
         match self.authorizer.identify(credentials, address).await {
             AuthDecision::Allowed(allowance) => Ok(allowance.user),
             AuthDecision::Hidden | AuthDecision::ReadOnly => {
@@ -202,30 +230,64 @@ impl RepositoryLister {
     ) -> Result<RepositoryList, ContentError> {
         // The whole request is authorization, and its user need not be known.
         let _permit = self.begin_authorization(request.address)?;
-        let probe = format!("{}/-", request.owner);
-        if !is_repository_name(&probe) {
-            return Err(GitError::NotFound.into());
-        }
-        // Verifies the credentials in the same way whether or not the owner has repositories.
-        self.may_read(request, AuthTarget { name: &probe, id: None }).await?;
+        let credentials = request.credentials.as_ref();
+        let patterns = self.authorizer.readable_patterns(credentials, request.address).await;
+        let directory = if let Some(owner) = &request.owner {
+            let probe = format!("{owner}/-");
+            if !is_repository_name(&probe) {
+                return Err(GitError::NotFound.into());
+            }
+            // Verifies the credentials in the same way whether or not the owner has repositories.
+            self.may_read(request, AuthTarget { name: &probe, id: None }).await?;
+            format!("{owner}/")
+        } else {
+            let credentials = credentials.ok_or(GitError::Unauthenticated)?;
+            let user = self.name_user(credentials, request.address).await?;
+            // An external authorizer cannot be asked about the whole fleet.
+            if patterns.is_some() { String::new() } else { format!("{user}/") }
+        };
 
         if request.after.as_ref().is_some_and(|name| name.contains(char::is_control)) {
             return Err(ContentError::Invalid("after must be a repository's name".to_owned()));
         }
-        let credentials = request.credentials.as_ref();
-        let patterns = self.authorizer.readable_patterns(credentials, request.address).await;
         let new_key = random::secret()
             .map_err(|error| ContentError::Unavailable(format!("cannot create a key: {error}")))?;
         let key = CursorKey(secrets::ensure(&self.database, Secret::ListCursor, new_key).await?);
         let budget = if patterns.is_some() { MAX_MATCHED_NAMES } else { MAX_FORGE_QUESTIONS };
-        let found = self.scan(request, patterns.as_deref(), &key, budget).await?;
-        Ok(RepositoryList { found, key })
+        let patterns = patterns.as_deref();
+        if request.order == ListOrder::default() {
+            let found = self.scan(request, &directory, patterns, &key, budget).await?;
+            return Ok(RepositoryList { found, key });
+        }
+
+        // The times are not indexed, so that a push updates no index.
+        let page = Page { skip: 0, limit: usize::MAX };
+        let whole =
+            ListRequest { after: None, page, counting_limit: usize::MAX, ..request.clone() };
+        let all = self.scan(&whole, &directory, patterns, &key, budget).await?;
+        if all.has_more {
+            return Err(ContentError::TooLarge(format!(
+                "only the order full_name, ascending, works for more than {budget} repositories"
+            )));
+        }
+        let mut items = all.items;
+        items.sort_by_key(|info| match request.order.by {
+            SortKey::Name => None,
+            SortKey::Created => info.created_at,
+            SortKey::Pushed => info.pushed_at.or(info.created_at),
+        });
+        if request.order.is_descending {
+            items.reverse();
+        }
+        items.drain(..request.page.skip.min(items.len()));
+        Ok(RepositoryList { found: Paged { items, has_more: false }, key })
     }
 
     /// Examines about `budget` names.
     async fn scan(
         &self,
         request: &ListRequest,
+        directory: &str,
         patterns: Option<&[String]>,
         key: &CursorKey,
         mut budget: usize,
@@ -237,7 +299,7 @@ impl RepositoryLister {
         let mut examined = if is_signed { after.to_owned() } else { String::new() };
         let mut items = Vec::new();
 
-        for mut range in name_ranges(&request.owner, patterns) {
+        for mut range in name_ranges(directory, patterns) {
             loop {
                 range.start = range.start.max(successor(&examined));
                 if range.is_empty() {
@@ -315,19 +377,18 @@ fn successor(name: &str) -> String {
     format!("{name}\u{1}")
 }
 
-/// Returns ranges that contain the owner's names which can match, ordered by their start. They may
-/// overlap.
-fn name_ranges(owner: &str, patterns: Option<&[String]>) -> Vec<Range<String>> {
-    let directory = format!("{owner}/");
+/// Returns ranges that contain the names in `directory` which can match, ordered by their start.
+/// They may overlap.
+fn name_ranges(directory: &str, patterns: Option<&[String]>) -> Vec<Range<String>> {
     let below = |prefix: &str| prefix.to_owned()..format!("{prefix}{}", char::MAX);
-    let Some(patterns) = patterns else { return vec![below(&directory)] };
+    let Some(patterns) = patterns else { return vec![below(directory)] };
     let mut ranges: Vec<_> = patterns
         .iter()
         .filter(|pattern| !pattern.contains(char::is_control))
         .filter_map(|pattern| match pattern.split_once('*') {
-            None => pattern.starts_with(&directory).then(|| pattern.clone()..successor(pattern)),
-            Some((literal, _)) if literal.starts_with(&directory) => Some(below(literal)),
-            Some((literal, _)) => directory.starts_with(literal).then(|| below(&directory)),
+            None => pattern.starts_with(directory).then(|| pattern.clone()..successor(pattern)),
+            Some((literal, _)) if literal.starts_with(directory) => Some(below(literal)),
+            Some((literal, _)) => directory.starts_with(literal).then(|| below(directory)),
         })
         .collect();
     ranges.sort_by(|one, other| one.start.cmp(&other.start));

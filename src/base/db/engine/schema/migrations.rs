@@ -119,6 +119,23 @@ const MIGRATIONS: &[MigrationSource] = &[
             },
         ],
     },
+    MigrationSource {
+        version: 341,
+        description: "idempotency keys",
+        files: &[SqlFile::Shared(include_str!(
+            "../../../../../migrations/0341_idempotency_keys.sql"
+        ))],
+    },
+    MigrationSource {
+        version: 342,
+        description: "pushes by key",
+        files: &[SqlFile::Shared(include_str!("../../../../../migrations/0342_pushes_by_key.sql"))],
+    },
+    MigrationSource {
+        version: 343,
+        description: "descriptions",
+        files: &[SqlFile::Shared(include_str!("../../../../../migrations/0343_descriptions.sql"))],
+    },
 ];
 
 /// Text in shared files, and its replacement on SQLite. Like the files, these rules determine the

@@ -84,6 +84,7 @@ async fn apply_columns(tx: &mut Tx, ids: &Ids, records: &[&RepositoryRecord]) ->
                voter_count = {sqlite: min}{postgres: least}(voter_count, t.replication_factor),
                parent_id = t.parent,
                head_pinned = t.head_pinned,
+               description = t.description,
                restriction_id = 0,
                backup_changes = backup_changes + 1,
                backup_due_since = COALESCE(backup_due_since, 0)
@@ -93,7 +94,8 @@ async fn apply_columns(tx: &mut Tx, ids: &Ids, records: &[&RepositoryRecord]) ->
                               created_at BIGINT,
                               replication_factor BIGINT,
                               parent BIGINT,
-                              head_pinned BOOLEAN)}
+                              head_pinned BOOLEAN,
+                              description TEXT)}
          WHERE {postgres: repositories.id {IN $1} AND}
                repositories.id {postgres: + 0} = t.repository";
     let row = |record: &&RepositoryRecord| {
@@ -105,6 +107,7 @@ async fn apply_columns(tx: &mut Tx, ids: &Ids, records: &[&RepositoryRecord]) ->
             "replication_factor": record.replication_factor,
             "parent": record.parent,
             "head_pinned": record.head_pinned,
+            "description": record.description,
         })
     };
     let rows: Vec<_> = records.iter().map(row).collect();

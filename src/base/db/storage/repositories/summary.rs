@@ -4,8 +4,11 @@ use std::ops::Range;
 
 use trued_model::fleet::ObjectFormat;
 use trued_model::id::RepositoryId;
+use trued_model::write_gate::{Configure, Permit};
 use trued_model::{ByteSize, Timestamp};
 
+use crate::engine::transaction::Tx;
+use crate::storage::records;
 use crate::{Database, Result};
 
 #[derive(Debug, Clone, PartialEq, Eq, sqlx_macros::FromRow)]
@@ -19,6 +22,7 @@ pub struct RepositorySummary {
     pub is_mirror: bool,
     /// The repository that it was forked from, which may no longer exist.
     pub parent_id: Option<RepositoryId>,
+    pub description: Option<String>,
 }
 
 /// Returns `None` if the repository does not exist or was removed.
@@ -26,7 +30,7 @@ pub async fn summary(db: &Database, id: RepositoryId) -> Result<Option<Repositor
     db.read(
         r"/* repositories::summary */
           SELECT r.id, r.name, r.object_format, r.bytes, r.created_at, r.last_pushed_at,
-                 r.parent_id,
+                 r.parent_id, r.description,
                  EXISTS (SELECT 1 FROM mirrors m WHERE m.repository_id = r.id) AS is_mirror
             FROM repositories r
            WHERE r.id = $1 AND r.removed_at IS NULL",
@@ -45,7 +49,7 @@ pub async fn summaries(
 ) -> Result<Vec<RepositorySummary>> {
     let sql = r#"/* repositories::summaries */
         SELECT r.id, r.name, r.object_format, r.bytes, r.created_at, r.last_pushed_at,
-               r.parent_id,
+               r.parent_id, r.description,
                EXISTS (SELECT 1 FROM mirrors m WHERE m.repository_id = r.id) AS is_mirror
           FROM repositories r
          WHERE r.name {postgres: COLLATE "C"} >= $1
@@ -71,7 +75,7 @@ pub async fn fork_summaries(
     db.read(
         r"/* repositories::fork_summaries */
           SELECT r.id, r.name, r.object_format, r.bytes, r.created_at, r.last_pushed_at,
-                 r.parent_id,
+                 r.parent_id, r.description,
                  EXISTS (SELECT 1 FROM mirrors m WHERE m.repository_id = r.id) AS is_mirror
             FROM repositories r
            WHERE r.parent_id = $1 AND r.id > $2 AND r.removed_at IS NULL
@@ -83,4 +87,19 @@ pub async fn fork_summaries(
     .bind(limit)
     .fetch_all()
     .await
+}
+
+pub async fn set_description(
+    db: &Database,
+    permit: Permit<Configure>,
+    description: Option<&str>,
+) -> Result<()> {
+    let sql = r"/* repositories::set_description */
+        UPDATE repositories
+           SET description = $2
+         WHERE id = $1";
+    let mut tx = Tx::begin(db).await?;
+    tx.query(sql).bind(permit.id()).bind(description).execute().await?;
+    records::mark_changed(&mut tx, &[permit.id()]).await?;
+    tx.commit().await
 }

@@ -139,7 +139,7 @@ pub(super) async fn record_push(fixture: &ApiFixture, repository: RepositoryId) 
         permit: permit(RefWrite::Grow, repository),
         router: "r",
         base_version: row.version,
-        push: PushEntry { pusher: "ann", origin: None, commands: &[created] },
+        push: PushEntry { pusher: "ann", origin: None, key: None, commands: &[created] },
         batched: &[],
         new: row.checksum.unwrap(),
         ready: &ready,

@@ -25,7 +25,7 @@ pub(crate) fn resolve(
     format: ObjectFormat,
     query: ObjectQuery<ObjectName>,
 ) -> Result<Option<ObjectQuery<Resolved>>, RpcError> {
-    let resolved: Result<_, Option<RpcError>> = query.try_map(|name| {
+    let resolved: Result<_, Option<RpcError>> = query.try_map(&mut |name| {
         let find = |name: &[u8]| Ok(find_visible(refs, hidden, name)?.and_then(|found| found.id));
         resolve_name(&name.0, format, find).map_err(Some)?.ok_or(None)
     });

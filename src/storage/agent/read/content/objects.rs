@@ -16,6 +16,7 @@ mod files;
 mod gitmodules;
 mod grep;
 mod history;
+mod lfs;
 mod merge;
 mod new_tree;
 mod plumbing;
@@ -50,6 +51,7 @@ use self::budget::Budget;
 use self::merge::Merge;
 use self::process::Process;
 use self::reader::ObjectReader;
+use self::workspace::Workspace;
 use crate::replica::store::ReplicaStore;
 
 /// Maximum length of a path, in bytes. Linux cannot check out a quarter of that.
@@ -144,8 +146,31 @@ async fn dispatch(
     // The reader keeps the whole limit, because git cannot stream a blob that is a delta.
     let limit = context.git.memory_limit().map(|limit| memory_share(limit, query));
     let git = context.git.clone().with_memory_limit(limit);
+    let replica = context;
     let context = QueryContext { git: &git, ..context };
     match query {
+        // The workspace ends with the query, so no data that follows the answer may come from git.
+        ObjectQuery::WithPack { .. } => {
+            let workspace = Workspace::create(replica, Vec::new()).await?;
+            let work = async {
+                // A call for each pack would overflow the stack.
+                let mut query = query;
+                while let ObjectQuery::WithPack { pack, query: inner } = query {
+                    workspace.add(pack).await?;
+                    query = inner;
+                }
+                Box::pin(dispatch(workspace.context(), budget, query)).await
+            };
+            workspace.limit(work).await
+        }
+        ObjectQuery::Reachable { commits } => {
+            Ok(Answer::Commits(revisions::reachable(context, reader, commits).await?).into())
+        }
+        ObjectQuery::LfsPointers { commit, known } => {
+            let id = revisions::commit(context, &mut reader, commit).await?;
+            reader.finish().await?;
+            Ok(lfs::pointers(context, budget, id, known).await?.into())
+        }
         ObjectQuery::Path { commit, path, max_size, page } => {
             let root = revisions::root(context, &mut reader, commit).await?;
             files::path(reader, budget, root, path, *max_size, *page).await

@@ -152,7 +152,10 @@ fn is_cacheable(query: &ObjectQuery<Resolved>) -> bool {
         | ObjectQuery::Entries { .. }
         | ObjectQuery::Directories { .. }
         | ObjectQuery::CheckEdits { .. }
-        | ObjectQuery::CheckTree { .. } => true,
+        | ObjectQuery::CheckTree { .. }
+        | ObjectQuery::Reachable { .. }
+        | ObjectQuery::LfsPointers { .. }
+        | ObjectQuery::WithPack { .. } => true,
         ObjectQuery::Preview { resolution, .. } => !resolution.files.is_empty(),
         _ => false,
     };
@@ -164,5 +167,5 @@ pub(super) fn has_name(
     query: &ObjectQuery<Resolved>,
     condition: impl Fn(&Resolved) -> bool,
 ) -> bool {
-    query.clone().try_map(|name| if condition(&name) { Err(()) } else { Ok(()) }).is_err()
+    query.clone().try_map(&mut |name| if condition(&name) { Err(()) } else { Ok(()) }).is_err()
 }

@@ -8,13 +8,12 @@ use crate::push::commands::ReceivePackRequest;
 use crate::push::outcome::{UNKNOWN_OUTCOME_MESSAGE, record};
 use crate::push::snapshot::PushSnapshot;
 use crate::push::{DATABASE_DOWN_MESSAGE, PushContext, PushCoordinator};
-use bytes::Bytes;
-use futures::{StreamExt as _, stream};
 use std::sync::Arc;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
+use trued_db::serving::pushes::IdempotencyKey;
 use trued_model::checksum::RefTarget;
 use trued_model::fleet::ObjectFormat;
 use trued_model::push::is_object_id;
@@ -26,13 +25,13 @@ use trued_runtime::body::ByteStream;
 use trued_runtime::telemetry::with_causes;
 
 /// A ref update and its objects.
-#[derive(Debug, Clone)]
 pub struct Submission {
     pub command: RefCommand,
     /// `None` if the repository has all objects. The caller reserves its memory.
-    pub pack: Option<Bytes>,
+    pub pack: Option<ByteStream>,
     /// Requires the old value to be an ancestor of the new one, even if no rule does.
     pub fast_forward_only: bool,
+    pub key: Option<IdempotencyKey>,
 }
 
 /// Pushes one ref update. Dropping the future cancels the push, unless it is already open.
@@ -67,16 +66,14 @@ async fn push(
             return Err(refuse(Refusal::unavailable(DATABASE_DOWN_MESSAGE)));
         }
     };
-    let Submission { command, pack, fast_forward_only } = submission;
+    let Submission { command, mut pack, fast_forward_only, key } = submission;
     check_syntax(&command, snapshot.repository.object_format).map_err(refuse)?;
     let memory = reserve_parser(coordinator, &context.client)?;
 
     let commands = vec![command];
     let request =
-        ReceivePackRequest { commands, fast_forward_only, ..ReceivePackRequest::default() };
-    let has_pack = pack.is_some() && request.has_pack();
-    let mut pack: ByteStream = stream::iter(pack.map(Ok)).boxed();
-    let pack = has_pack.then_some(&mut pack);
+        ReceivePackRequest { commands, fast_forward_only, key, ..ReceivePackRequest::default() };
+    let pack = pack.as_mut().filter(|_| request.has_pack());
     let task = match start_push(coordinator, &snapshot, &request, pack, context, started).await {
         Ok(task) => task,
         Err(finished) => return finished.refusal.map_or(Ok(()), Err),

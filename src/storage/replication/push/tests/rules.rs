@@ -66,7 +66,7 @@ async fn submit_as(
     limit: Option<&str>,
     command: RefCommand,
 ) -> Result<(), Refusal> {
-    let submission = Submission { command, pack: None, fast_forward_only: true };
+    let submission = Submission { command, pack: None, fast_forward_only: true, key: None };
     submit(&fleet.coordinator, &context(limit), submission).await
 }
 
@@ -203,7 +203,7 @@ async fn first_branch_becomes_the_default_only_if_its_pusher_may_create_main() {
         let emptied = add_repository(fleet.db(), "a/empty", 3, &checksum, &fleet.ids).await;
         let context = PushContext { repository: emptied.id, ..context(limit) };
         let command = command("refs/heads/agent", None, Some('b'));
-        let submission = Submission { command, pack: None, fast_forward_only: false };
+        let submission = Submission { command, pack: None, fast_forward_only: false, key: None };
         submit(&fleet.coordinator, &context, submission).await.unwrap();
         let head = fleet.disks.lock().unwrap().replicas["fs-1"].listing.head.clone();
         assert_eq!(head, RefTarget::Symbolic(expected.to_owned()));
@@ -214,8 +214,9 @@ async fn first_branch_becomes_the_default_only_if_its_pusher_may_create_main() {
 async fn submission_has_a_typed_result() {
     let fleet = start_fleet().await;
     let forward = command(MAIN, Some('a'), Some('c'));
-    let pack = Some(Bytes::from(vec![7; 100_000]));
-    let submission = Submission { command: forward.clone(), pack, fast_forward_only: true };
+    let pack = Some(Box::pin(futures::stream::iter([Ok(Bytes::from(vec![7; 100_000]))])) as _);
+    let submission =
+        Submission { command: forward.clone(), pack, fast_forward_only: true, key: None };
     submit(&fleet.coordinator, &context(None), submission).await.unwrap();
     assert!(fleet.disks.lock().unwrap().bytes.values().all(|bytes| *bytes == 100_000));
 

@@ -7,7 +7,7 @@ use trued_model::wire::content::{Answer, ArchiveFormat, ContentQuery, GitBytes, 
 
 use super::context::Context;
 use super::errors::unexpected_answer;
-use super::reply::{self, Reply};
+use super::reply::{self, BINARY_TYPE, Reply};
 use super::routes::{Payload, Route};
 use crate::service::ContentError;
 
@@ -37,7 +37,10 @@ const ZIP: Kind = Kind {
 pub(super) fn routes() -> Vec<Route> {
     let describe = |route: Route, kind: &Kind| {
         let route = route.query(&["download"]).responds(302, Payload::Empty);
-        route.responds(200, Payload::Bytes(kind.content_type))
+        // Generators of clients know no other binary type, and would parse an archive as an error.
+        route
+            .responds(200, Payload::Bytes(kind.content_type))
+            .responds(200, Payload::Bytes(BINARY_TYPE))
     };
     let tar = |path: &str| describe(Route::read(path, |context| show(context, &TAR)), &TAR);
     let zip = |path: &str| describe(Route::read(path, |context| show(context, &ZIP)), &ZIP);
@@ -52,7 +55,7 @@ pub(super) fn routes() -> Vec<Route> {
 async fn show(context: Context, kind: &'static Kind) -> Result<Reply, ContentError> {
     let name = context.argument();
     let name = if name.0.is_empty() { GitBytes::from("HEAD") } else { name };
-    if !context.request.has("download") {
+    if !context.request.flag("download")? {
         let commit = context.commit(name).await?;
         let url = context.url.join(kind.route, commit.id).with_query(Some("download=1".into()));
         let redirect = reply::empty(StatusCode::FOUND);
@@ -69,7 +72,9 @@ async fn show(context: Context, kind: &'static Kind) -> Result<Reply, ContentErr
     };
     let extension = kind.extension;
     let disposition = format!("attachment; filename=\"{stem}-{commit:.7}.{extension}\"");
-    let archive = reply::streamed(kind.content_type, None, data);
+    let wants_binary = context.request.header_items(header::ACCEPT).eq([BINARY_TYPE]);
+    let content_type = if wants_binary { BINARY_TYPE } else { kind.content_type };
+    let archive = reply::streamed(content_type, None, data);
     let archive = reply::with_header(archive, header::CONTENT_DISPOSITION, &disposition);
     if may_vary {
         return Ok(archive);

@@ -19,7 +19,7 @@ use super::reply::{self, DIFF_TYPE, Reply};
 use super::request::{ApiRequest, DEFAULT_PAGE_SIZE, Media, Rest, asks_for_count};
 use super::routes::{Payload, Route};
 use super::{dates, inputs};
-use crate::service::ContentError;
+use crate::service::{ContentError, Located};
 
 const SHA_TYPE: &str = "application/vnd.github.sha; charset=utf-8";
 const FILES_PER_PAGE: usize = 300;
@@ -252,16 +252,25 @@ pub(super) struct ComparisonJson {
 }
 
 impl ComparisonJson {
-    pub(super) fn new(repository: &Link, comparison: Comparison) -> Self {
+    /// Each commit and file links to the repository that has it.
+    fn new(context: &Context, sides: [&Located; 2], comparison: Comparison) -> Self {
         let Comparison { base, head, merge_base, ahead_by, behind_by, commits, changes } =
             comparison;
+        let [of_base, repository] = &sides.map(|side| match side.repository() {
+            Some(name) => Link::repository(&context.request.base_url, name),
+            None => context.url.clone(),
+        });
+        let [from, to] = sides.map(|side| match side.repository().map(split_name) {
+            Some((owner, name)) => format!("{owner}:{name}:"),
+            None => String::new(),
+        });
         let describe = |commit| CommitJson::new(repository, commit);
-        let url = repository.join("compare", format!("{}...{head}", base.id));
+        let url = context.url.join("compare", format!("{from}{}...{to}{head}", base.id));
         let old = merge_base.id.clone();
         Self {
             placeholders: ComparisonPlaceholders(url.clone()),
             url,
-            base_commit: describe(base),
+            base_commit: CommitJson::new(of_base, base),
             merge_base_commit: describe(merge_base),
             status: match (ahead_by, behind_by) {
                 (0, 0) => "identical",
@@ -294,7 +303,7 @@ async fn show(context: Context) -> Result<Reply, ContentError> {
         return Ok(reply::conditional(request, &etag, text));
     }
     if request.media() == Media::Diff {
-        return diff(&context, None, context.argument()).await;
+        return diff(&context, ObjectQuery::Diff { base: None, head: context.argument() }).await;
     }
 
     let page = request.page(FILES_PER_PAGE)?;
@@ -313,12 +322,8 @@ async fn show(context: Context) -> Result<Reply, ContentError> {
     context.json_page(&described, page, Rest::new(has_more, Some(file_count)))
 }
 
-async fn diff(
-    context: &Context,
-    base: Option<ObjectName>,
-    head: ObjectName,
-) -> Result<Reply, ContentError> {
-    let query = ContentQuery::Objects(ObjectQuery::Diff { base, head });
+async fn diff(context: &Context, query: ObjectQuery<ObjectName>) -> Result<Reply, ContentError> {
+    let query = ContentQuery::Objects(query);
     let (Answer::Diff { base, head, size }, data) = context.open(query).await? else {
         return Err(unexpected_answer());
     };
@@ -392,31 +397,27 @@ pub(super) fn split_range(range: &[u8]) -> Option<(ObjectName, ObjectName)> {
     Some((GitBytes(range[..dots].to_vec()), GitBytes(range[dots + 3..].to_vec())))
 }
 
-/// Removes `OWNER:` if it names the owner of `repository`. No revision contains a colon, so one
-/// with another owner is not found.
-pub(super) fn without_owner(repository: &str, name: &ObjectName) -> ObjectName {
-    let prefix = format!("{}:", split_name(repository).0);
-    GitBytes(name.0.strip_prefix(prefix.as_bytes()).unwrap_or(name.0.as_slice()).to_vec())
-}
-
 async fn compare(context: Context) -> Result<Reply, ContentError> {
     let request = &context.request;
     let (base, head) = split_range(&request.argument)
         .ok_or_else(|| ContentError::NotFound("a comparison has the form BASE...HEAD".into()))?;
-    let base = without_owner(context.session.name(), &base);
-    let head = without_owner(context.session.name(), &head);
-    if base.0.contains(&b':') || head.0.contains(&b':') {
-        let message = "comparisons across repositories are not supported: push the branch here";
-        return Err(ContentError::NotFound(message.to_owned()));
-    }
-    if request.media() == Media::Diff {
-        return diff(&context, Some(base), head).await;
-    }
+    let base = context.session.locate(base).await?;
+    let head = context.session.locate(head).await?;
     let page = request.page(COMPARED_COMMITS_PER_PAGE)?;
-    let query = ContentQuery::Objects(ObjectQuery::Compare { base, head, page });
+    let query = if request.media() == Media::Diff {
+        ObjectQuery::Diff { base: Some(base.name.clone()), head: head.name.clone() }
+    } else {
+        ObjectQuery::Compare { base: base.name.clone(), head: head.name.clone(), page }
+    };
+    let query = base.supply(head.supply(query).await?).await?;
+    if request.media() == Media::Diff {
+        return diff(&context, query).await;
+    }
+    let query = ContentQuery::Objects(query);
     let Answer::Comparison(comparison) = context.ask(query).await? else {
         return Err(unexpected_answer());
     };
     let rest = Rest::new(comparison.commits.has_more, usize::try_from(comparison.ahead_by).ok());
-    context.json_page(&ComparisonJson::new(&context.url, *comparison), page, rest)
+    let described = ComparisonJson::new(&context, [&base, &head], *comparison);
+    context.json_page(&described, page, rest)
 }

@@ -1,4 +1,4 @@
-//! What the handler of a route on an existing repository works with.
+//! What the handler of a route on one repository works with.
 
 use axum::body::Body;
 use futures::TryStreamExt as _;
@@ -62,6 +62,14 @@ impl Context {
     {
         let body = std::mem::take(&mut *self.body.lock());
         let (json, memory) = self.session.read_body(into_stream(body)).await?;
+        if self.spec.is_keyed
+            && let Some(key) = inputs::idempotency_key(&self.request)?
+        {
+            let ApiRequest { argument, .. } = &self.request;
+            let query = inputs::meaningful_query(&self.request);
+            let request = [self.spec.id.as_bytes(), argument, query.as_bytes(), &json];
+            self.session.set_idempotency_key(key, &request);
+        }
         let is_small = json.len() <= MAX_INLINE_BODY_BYTES;
         let spec = self.spec;
         let parse = move || (inputs::parse_body::<T>(spec, &json), memory);

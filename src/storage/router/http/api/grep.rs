@@ -31,6 +31,7 @@ pub(super) fn routes() -> Vec<Route> {
             .query(&[
                 "pattern",
                 "ref",
+                "branch",
                 "path",
                 "exclude",
                 "fixed",
@@ -39,6 +40,7 @@ pub(super) fn routes() -> Vec<Route> {
                 "max_matches",
             ])
             .repeated(&["path", "exclude"])
+            .strict()
             .returns::<MatchesJson>(200),
     ]
 }
@@ -101,7 +103,14 @@ impl From<FoundLine> for LineJson {
 
 async fn grep(context: Context) -> Result<Reply, ContentError> {
     let request = &context.request;
-    let query = ObjectQuery::Grep { commit: request.revision("ref"), search: search(request)? };
+    let commit = match request.text("branch").map(inputs::branch).transpose()? {
+        None => request.revision("ref"),
+        Some(_) if request.bytes("ref").is_some() => {
+            return Err(ContentError::Invalid("give either ref or branch".to_owned()));
+        }
+        Some(branch) => GitBytes([b"refs/heads/", branch.0.as_slice()].concat()),
+    };
+    let query = ObjectQuery::Grep { commit, search: search(request)? };
     let answer = context.ask(ContentQuery::Objects(query)).await?;
     let Answer::Matches { commit, files, is_truncated } = answer else {
         return Err(unexpected_answer());
@@ -116,35 +125,19 @@ pub(super) fn search(request: &ApiRequest) -> Result<Search, ContentError> {
     if !(1..=MAX_PATTERN_BYTES).contains(&pattern.len()) || pattern.contains(&0) {
         return invalid(format!("pattern must have 1 to {MAX_PATTERN_BYTES} bytes, and no NUL"));
     }
-    let is_fixed = request.flag("fixed")?;
-    if !is_fixed && has_back_reference(&pattern) {
-        return invalid("pattern must not have a back-reference, such as \\1".to_owned());
-    }
     let context = request.number("context")?.unwrap_or(0);
     if context > MAX_CONTEXT {
         return invalid(format!("context must not exceed {MAX_CONTEXT}"));
     }
     Ok(Search {
         pattern: GitBytes(pattern),
-        is_fixed,
+        is_fixed: request.flag("fixed")?,
         ignores_case: request.flag("ignore_case")?,
         included: paths(request, "path")?,
         excluded: paths(request, "exclude")?,
         context,
         max_matches: request.number("max_matches")?.unwrap_or(DEFAULT_MATCHES).min(MAX_MATCHES),
     })
-}
-
-/// They are not part of POSIX's extended syntax. They take exponential time and memory, and git
-/// reports a line as not matching once the C library has run out of that.
-fn has_back_reference(pattern: &[u8]) -> bool {
-    let mut bytes = pattern.iter();
-    while let Some(byte) = bytes.next() {
-        if *byte == b'\\' && bytes.next().is_some_and(|next| (b'1'..=b'9').contains(next)) {
-            return true;
-        }
-    }
-    false
 }
 
 fn paths(request: &ApiRequest, name: &str) -> Result<Vec<GitBytes>, ContentError> {
@@ -155,5 +148,5 @@ fn paths(request: &ApiRequest, name: &str) -> Result<Vec<GitBytes>, ContentError
             "{name} may have {MAX_PATHS} values of {MAX_PATH_BYTES} bytes, without NUL"
         )));
     }
-    paths.into_iter().map(inputs::path).collect()
+    Ok(paths.into_iter().map(GitBytes).collect())
 }

@@ -1,7 +1,7 @@
 //! Refuses input that a route would ignore, so that no request succeeds with another meaning.
 //!
-//! A write takes only what its [`RequestSpec`] declares. A read also takes query parameters that
-//! neither the route nor GitHub defines, because a cache buster can have any name.
+//! A write takes only what its [`RequestSpec`] declares. One of GitHub's reads also takes query
+//! parameters that GitHub does not define, because a cache buster can have any name.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -20,10 +20,16 @@ use crate::service::{ContentError, GitError};
 pub(super) const EXPECTED_HEAD: &str = "expected_head";
 /// Decap CMS adds this query parameter to writes too.
 const CACHE_BUSTER: &str = "ts";
+pub(super) const IDEMPOTENCY_KEY: &str = "Idempotency-Key";
+const MAX_KEY_BYTES: usize = 255;
 
 /// What a request to one route may contain.
 pub(super) struct RequestSpec {
+    /// The OpenAPI `operationId`.
+    pub(super) id: &'static str,
     pub(super) method: Method,
+    /// Whether it takes `Idempotency-Key`.
+    pub(super) is_keyed: bool,
     /// The names of the query parameters.
     pub(super) query: &'static [&'static str],
     /// Those of them that may have several values.
@@ -35,13 +41,18 @@ pub(super) struct RequestSpec {
     /// Other fields that the body may have.
     pub(super) tolerated: Vec<(&'static str, Tolerated)>,
     pub(super) serves_diff: bool,
+    /// Whether it refuses the query parameters that it does not know.
+    pub(super) is_strict: bool,
 }
 
 impl RequestSpec {
     /// Declares no parameters and no fields.
-    pub(super) const fn new(method: Method) -> Self {
+    pub(super) fn new(method: Method) -> Self {
         Self {
+            is_strict: method != Method::GET,
+            id: "",
             method,
+            is_keyed: false,
             query: &[],
             repeated: &[],
             fixed: &[],
@@ -74,7 +85,6 @@ pub(super) const FORGE_SETTINGS: &[(&str, Tolerated)] = &[
 
 /// What clients send for a new repository unasked. GitHub's defaults mean the same as no field.
 pub(super) const CREATION_DEFAULTS: &[(&str, Tolerated)] = &[
-    ("description", Tolerated::Any),
     ("gitignore_template", Tolerated::EmptyText),
     ("has_downloads", Tolerated::Any),
     ("has_issues", Tolerated::Any),
@@ -116,6 +126,9 @@ fn query_refusal(spec: &RequestSpec, request: &ApiRequest) -> Option<String> {
     for (spelling, value) in request.pairs() {
         let name = percent_decode_str(spelling).decode_utf8_lossy();
         if let Some((_, only)) = spec.fixed.iter().find(|(fixed, _)| *fixed == name) {
+            if !value.is_empty() && only.is_empty() {
+                return Some(unsupported("parameter", &name));
+            }
             if !value.is_empty() && value != *only {
                 return Some(format!("this route supports only {name}={only}"));
             }
@@ -125,11 +138,28 @@ fn query_refusal(spec: &RequestSpec, request: &ApiRequest) -> Option<String> {
             if name != spelling || (differs && !spec.repeated.contains(&spelling)) {
                 return Some(format!("give the parameter `{name}` once, with exactly that name"));
             }
-        } else if spec.method != Method::GET && name != CACHE_BUSTER {
+        } else if spec.is_strict && name != CACHE_BUSTER {
             return Some(unsupported("parameter", &name));
         }
     }
     None
+}
+
+pub(super) fn idempotency_key(request: &ApiRequest) -> Result<Option<&[u8]>, ContentError> {
+    let values: Vec<_> = request.headers.get_all(IDEMPOTENCY_KEY).iter().collect();
+    match values[..] {
+        [] => Ok(None),
+        [key] if (1..=MAX_KEY_BYTES).contains(&key.len()) => Ok(Some(key.as_bytes())),
+        _ => Err(ContentError::Invalid(format!(
+            "give one {IDEMPOTENCY_KEY}, of 1 to {MAX_KEY_BYTES} bytes"
+        ))),
+    }
+}
+
+/// Returns the query without what differs between the tries of one request.
+pub(super) fn meaningful_query(request: &ApiRequest) -> String {
+    let pairs = request.pairs().filter(|(name, _)| *name != CACHE_BUSTER);
+    pairs.flat_map(|(name, value)| [name, "=", value, "&"]).collect()
 }
 
 /// Parses the body of a request. An empty one counts as an object without fields.

@@ -19,7 +19,7 @@ use crate::service::ContentError;
 pub(super) fn routes() -> Vec<Route> {
     vec![
         Route::write(Method::POST, "/merges", merge)
-            .named("merge", "Merge or squash a revision into a branch, or preview that")
+            .named("merge", "Merge a revision into a branch, or preview that")
             .accepts::<MergeBranch>()
             .returns::<PreviewJson>(200)
             .returns::<CommitJson>(201)

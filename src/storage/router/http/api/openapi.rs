@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 
 use super::BASE_PATH;
 use super::errors::ErrorBody;
+use super::inputs::IDEMPOTENCY_KEY;
 use super::reply::{self, JSON_TYPE, Reply};
 use super::routes::{Action, Payload, Route};
 use super::schemas::{Schemas, one};
@@ -51,7 +52,7 @@ pub(super) fn document(routes: &[Route]) -> Value {
 
 fn operation(route: &Route, schemas: &mut Schemas) -> Value {
     let mut operation = json!({
-        "operationId": route.id,
+        "operationId": route.request.id,
         "summary": route.summary,
         "parameters": parameters(route),
         "responses": responses(route, schemas),
@@ -74,7 +75,7 @@ fn parameters(route: &Route) -> Vec<Value> {
     let parameter = |name: &str, place: &str| {
         let schema = match name {
             "page" | "per_page" | "context" | "max_matches" => json!({ "type": "integer" }),
-            "fixed" | "ignore_case" => json!({ "type": "boolean" }),
+            "fixed" | "ignore_case" | "download" => json!({ "type": "boolean" }),
             _ if route.request.repeated.contains(&name) => {
                 json!({ "type": "array", "items": { "type": "string" } })
             }
@@ -86,7 +87,8 @@ fn parameters(route: &Route) -> Vec<Value> {
     let in_path =
         route.path.split('/').filter_map(|part| part.strip_prefix('{')?.strip_suffix('}'));
     let in_query = route.request.query.iter().copied().map(|name| parameter(name, "query"));
-    in_path.map(|name| parameter(name, "path")).chain(in_query).collect()
+    let in_header = route.request.is_keyed.then(|| parameter(IDEMPOTENCY_KEY, "header"));
+    in_path.map(|name| parameter(name, "path")).chain(in_query).chain(in_header).collect()
 }
 
 fn responses(route: &Route, schemas: &mut Schemas) -> Value {

@@ -113,7 +113,7 @@ macro_rules! placeholders {
 placeholders! {
     RootPlaceholders {
         Unsupported => [authorizations_url code_search_url commit_search_url
-            current_user_authorizations_html_url current_user_repositories_url emails_url
+            current_user_authorizations_html_url emails_url
             emojis_url events_url feeds_url followers_url following_url gists_url issue_search_url
             issues_url keys_url label_search_url notifications_url organization_teams_url
             public_gists_url rate_limit_url repository_search_url starred_gists_url starred_url
@@ -121,6 +121,7 @@ placeholders! {
         Url("/orgs/{org}") => [organization_url]
         Url("/orgs/{org}/repos{?page,per_page}") => [organization_repositories_url]
         Url("/repos/{owner}/{repo}") => [repository_url]
+        Url("/user/repos{?page,per_page,sort}") => [current_user_repositories_url]
         Url("/user") => [current_user_url]
     }
 
@@ -154,7 +155,7 @@ placeholders! {
     RepositoryPlaceholders {
         False => [archived disabled has_discussions has_downloads has_issues has_pages has_projects
             has_wiki]
-        Null => [description homepage language license mirror_url]
+        Null => [homepage language license mirror_url]
         Text("") => [git_url node_id ssh_url]
         Unsupported => [assignees_url collaborators_url comments_url contributors_url
             deployments_url downloads_url events_url hooks_url issue_comment_url issue_events_url

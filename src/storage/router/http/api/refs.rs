@@ -20,7 +20,7 @@ use super::request::{
 };
 use super::routes::{Payload, Route};
 use super::tags::TargetObject;
-use crate::service::ContentError;
+use crate::service::{ContentError, RefValue};
 
 const ALL: &[u8] = b"refs/";
 const BRANCHES: &[u8] = b"refs/heads/";
@@ -131,12 +131,16 @@ struct CreateRef {
     /// A full name, such as `refs/heads/main`.
     #[serde(rename = "ref")]
     name: String,
-    sha: String,
+    sha: Option<String>,
+    /// Replaces `sha`: a revision, which may be `OWNER:BRANCH` in a fork or a parent.
+    source: Option<String>,
 }
 
 #[derive(Deserialize, ToSchema)]
 struct UpdateRef {
-    sha: String,
+    sha: Option<String>,
+    /// Replaces `sha`: a revision, which may be `OWNER:BRANCH` in a fork or a parent.
+    source: Option<String>,
     /// Allows an update that is not a fast-forward.
     force: Option<bool>,
     /// Fails with 409 unless the ref has this value.
@@ -302,18 +306,29 @@ fn ref_page(
     context.json_page(&items, page, rest)
 }
 
+fn value(sha: Option<String>, source: Option<String>) -> Result<RefValue, ContentError> {
+    match (sha, source) {
+        (Some(id), None) => Ok(RefValue::Object(id)),
+        (None, Some(name)) => Ok(RefValue::Revision(GitBytes(name.into_bytes()))),
+        _ => Err(ContentError::Invalid("give either `sha` or `source`".to_owned())),
+    }
+}
+
 async fn create(context: Context) -> Result<Reply, ContentError> {
-    let CreateRef { name, sha } = context.body().await?;
-    let entry = context.session.create_ref(RefName(name.into_bytes()), &sha).await?;
+    let CreateRef { name, sha, source } = context.body().await?;
+    let entry = context.session.create_ref(RefName(name.into_bytes()), value(sha, source)?).await?;
     let created = RefJson::new(&context.url, entry);
     reply::written(StatusCode::CREATED, &context.session.account(), &created)
 }
 
 async fn update(context: Context) -> Result<Reply, ContentError> {
-    let UpdateRef { sha, force, expected_head } = context.body().await?;
+    let UpdateRef { sha, source, force, expected_head } = context.body().await?;
     let name = requested(&context, ALL);
     let force = force.unwrap_or(false);
-    let entry = context.session.update_ref(name, &sha, force, expected_head.as_deref()).await?;
+    let entry = context
+        .session
+        .update_ref(name, value(sha, source)?, force, expected_head.as_deref())
+        .await?;
     reply::written(StatusCode::OK, &context.session.account(), &RefJson::new(&context.url, entry))
 }
 

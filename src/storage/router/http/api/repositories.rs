@@ -1,10 +1,9 @@
-//! Routes that show, list, create and delete repositories.
+//! Routes that show, list and create repositories.
 
 use std::time::Duration;
 
 use axum::body::Body;
 use axum::http::{Method, StatusCode, header};
-use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use trued_model::Timestamp;
 use trued_model::fleet::ObjectFormat;
@@ -15,14 +14,15 @@ use super::inputs;
 use super::links::{Link, escape, full_name, split_name};
 use super::placeholders::{RepositoryPlaceholders, UNKNOWN_BRANCH};
 use super::reply::{self, Reply};
-use super::request::{ApiRequest, DEFAULT_PAGE_SIZE, counting_range};
-use super::routes::{Action, Payload, REPOSITORY_PATH, Route};
+use super::request::{ApiRequest, DEFAULT_PAGE_SIZE, counting_range, cut_page};
+use super::routes::{Action, Route};
 use super::users::OwnerJson;
 use super::{Caller, call, dates};
 use crate::authorize::Access;
 use crate::http::HttpFrontend;
 use crate::service::{
-    Ancestry, ContentError, ContentSession, ListRequest, NewRepository, RepositoryInfo,
+    Ancestry, ContentError, ContentSession, Description, ListOrder, ListRequest, NewRepository,
+    RepositoryInfo, SortKey,
 };
 
 /// The body of a creation names the repository, so it is read before the request is authorized.
@@ -31,31 +31,36 @@ const MAX_CREATION_BYTES: usize = 16 << 10;
 const CREATION_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(super) fn routes() -> Vec<Route> {
-    let change = Action::repository(Access::Admin, update);
-    let deletion = Action::repository(Access::Admin, delete);
-    vec![
-        Route::new(Method::GET, "/orgs/{owner}/repos", Action::ListRepositories)
-            .named("list_repositories", "List the readable repositories of an owner")
-            .query(&["page", "per_page", "after"])
-            .fixed(&[("type", "all"), ("sort", "full_name"), ("direction", "asc")])
-            .lists::<RepositoryJson>(),
-        Route::new(Method::POST, "/orgs/{owner}/repos", Action::CreateRepository)
-            .named("create_repository", "Create a repository")
+    let listing = |path: &str| {
+        Route::new(Method::GET, path, Action::ListRepositories)
+            .query(&["sort", "direction", "page", "per_page", "after"])
+            .lists::<RepositoryJson>()
+    };
+    let creation = |path: &str| {
+        Route::new(Method::POST, path, Action::CreateRepository)
             .accepts::<CreateRepository>()
             .tolerates(inputs::CREATION_DEFAULTS)
             .tolerates(inputs::FORGE_SETTINGS)
-            .returns::<RepositoryJson>(201),
+            .returns::<RepositoryJson>(201)
+    };
+    vec![
+        listing("/orgs/{owner}/repos")
+            .named("list_repositories", "List the readable repositories of an owner")
+            .fixed(&[("type", "all")]),
+        listing("/user/repos")
+            .named("list_own_repositories", "List all repositories that a token may read")
+            .fixed(&[
+                ("type", "all"),
+                ("visibility", "all"),
+                ("affiliation", ""),
+                ("since", ""),
+                ("before", ""),
+            ]),
+        creation("/orgs/{owner}/repos").named("create_repository", "Create a repository"),
+        creation("/user/repos").named("create_own_repository", "Create a repository of the user"),
         Route::read("", show)
             .named("get_repository", "Get a repository")
             .returns::<RepositoryDetailsJson>(200),
-        Route::new(Method::PATCH, REPOSITORY_PATH, change)
-            .named("update_repository", "Change the default branch")
-            .accepts::<UpdateRepository>()
-            .tolerates(inputs::FORGE_SETTINGS)
-            .returns::<RepositoryDetailsJson>(200),
-        Route::new(Method::DELETE, REPOSITORY_PATH, deletion)
-            .named("delete_repository", "Delete a repository")
-            .responds(204, Payload::Empty),
     ]
 }
 
@@ -66,6 +71,7 @@ pub(super) struct RepositoryJson {
     name: String,
     full_name: String,
     owner: OwnerJson,
+    description: Option<String>,
     /// False if the router lets anonymous clients read every repository.
     private: bool,
     pub(super) url: Link,
@@ -133,6 +139,7 @@ impl RepositoryJson {
             id: info.id.into(),
             name: name.to_owned(),
             owner: OwnerJson::new(base_url, owner),
+            description: info.description,
             private: !request.allows_anonymous_reads,
             placeholders: RepositoryPlaceholders(url.clone()),
             url,
@@ -154,6 +161,7 @@ impl RepositoryJson {
 #[derive(Deserialize, ToSchema)]
 struct CreateRepository {
     name: String,
+    description: Option<String>,
     /// Whether to create a first commit with a `README.md`.
     auto_init: Option<bool>,
     /// Must be false if the router allows anonymous reads, and otherwise true.
@@ -172,8 +180,10 @@ pub(super) async fn list(
     request: &ApiRequest,
 ) -> Result<Reply, ContentError> {
     let page = request.page(DEFAULT_PAGE_SIZE)?;
+    let order = list_order(request)?;
     let listing = ListRequest {
-        owner,
+        owner: Some(owner).filter(|owner| !owner.is_empty()),
+        order,
         credentials: caller.credentials,
         address: caller.address,
         after: request.cursor(page)?,
@@ -181,12 +191,39 @@ pub(super) async fn list(
         counting_limit: counting_range(page).limit,
     };
     let list = frontend.lister.list(listing).await?;
-    let (found, links) =
-        request.finish_scan(page, list.found, |info| list.key.cursor(&info.name))?;
+    let (found, links) = if order == ListOrder::default() {
+        request.finish_scan(page, list.found, |info| list.key.cursor(&info.name))?
+    } else {
+        let (found, rest) = cut_page(page, list.found);
+        (found, request.page_links(page, rest, None)?)
+    };
     let items: Vec<_> = found.into_iter().map(|info| RepositoryJson::new(request, info)).collect();
     reply::json(request, &caller.connection, &items, links.as_deref())
 }
 
+/// As on GitHub, times are descending by default.
+fn list_order(request: &ApiRequest) -> Result<ListOrder, ContentError> {
+    let invalid = |message: &str| Err(ContentError::Invalid(message.to_owned()));
+    let by = match request.text("sort").as_deref() {
+        None | Some("full_name") => SortKey::Name,
+        Some("created") => SortKey::Created,
+        Some("pushed" | "updated") => SortKey::Pushed,
+        Some(_) => return invalid("sort must be full_name, created, pushed or updated"),
+    };
+    let is_descending = match request.text("direction").as_deref() {
+        None => by != SortKey::Name,
+        Some("asc") => false,
+        Some("desc") => true,
+        Some(_) => return invalid("direction must be asc or desc"),
+    };
+    let order = ListOrder { by, is_descending };
+    if order != ListOrder::default() && request.has("after") {
+        return invalid("after belongs to the order full_name, ascending");
+    }
+    Ok(order)
+}
+
+/// An empty `owner` stands for the user.
 pub(super) async fn create(
     frontend: &HttpFrontend,
     caller: Caller,
@@ -202,13 +239,17 @@ pub(super) async fn create(
         return Err(ContentError::BodyTooLarge(message));
     };
     let (name, options) = parse_creation(route, &request, &json)?;
+    let owner = match owner {
+        "" => frontend.lister.user(caller.credentials.as_ref(), caller.address).await?,
+        named => named.to_owned(),
+    };
     let operation = move |session: ContentSession| async move {
         let info = session.create(options).await?;
         let created = RepositoryJson::new(&request, info);
         let reply = reply::written(StatusCode::CREATED, &session.account(), &created)?;
         Ok(reply::with_header(reply, header::LOCATION, &created.url.to_string()))
     };
-    call(frontend, caller, full_name(owner, &name), Access::Write, true, operation).await
+    call(frontend, caller, full_name(&owner, &name), Access::Write, true, operation).await
 }
 
 /// Returns the name and the options of a new repository.
@@ -217,10 +258,11 @@ pub(super) fn parse_creation(
     request: &ApiRequest,
     json: &[u8],
 ) -> Result<(String, NewRepository), ContentError> {
-    let CreateRepository { name, auto_init, private, visibility, object_format } =
+    let CreateRepository { name, description, auto_init, private, visibility, object_format } =
         inputs::parse_body(&route.request, json)?;
     check_visibility(request, private, visibility.as_deref())?;
     let options = NewRepository {
+        description: Description::new(description.unwrap_or_default())?,
         format: object_format.unwrap_or(ObjectFormat::Sha1),
         auto_init: auto_init.unwrap_or(false),
     };
@@ -228,7 +270,7 @@ pub(super) fn parse_creation(
 }
 
 /// Visibility belongs to the router, so a request can only repeat it.
-fn check_visibility(
+pub(super) fn check_visibility(
     request: &ApiRequest,
     private: Option<bool>,
     visibility: Option<&str>,
@@ -250,43 +292,4 @@ async fn show(context: Context) -> Result<Reply, ContentError> {
     let info = context.session.describe().await?;
     let ancestry = context.session.ancestry(&info).await?;
     context.json(&RepositoryDetailsJson::new(&context.request, info, ancestry))
-}
-
-#[derive(Deserialize, ToSchema)]
-struct UpdateRepository {
-    /// An existing branch. Nothing else can be changed.
-    default_branch: Option<String>,
-    /// Must be the current name.
-    name: Option<String>,
-    /// Must be the current value.
-    private: Option<bool>,
-    /// Must be the current value.
-    visibility: Option<String>,
-}
-
-async fn update(context: Context) -> Result<Reply, ContentError> {
-    let UpdateRepository { default_branch, name, private, visibility } =
-        context.body::<UpdateRepository>().await?;
-    check_visibility(&context.request, private, visibility.as_deref())?;
-    let session = &context.session;
-    if name.is_some_and(|name| name != split_name(session.name()).1) {
-        let message = "renames are not supported here: ask an operator to run `trued repo rename`";
-        return Err(ContentError::Invalid(message.to_owned()));
-    }
-    // A read that failed after the write would report it as failed.
-    let mut info = session.describe().await?;
-    let ancestry = session.ancestry(&info).await?;
-    if let Some(branch) = default_branch.map(inputs::branch).transpose()? {
-        session.set_default_branch(&branch.to_string()).await?;
-        info.default_branch = Some(branch);
-    }
-    let details = RepositoryDetailsJson::new(&context.request, info, ancestry);
-    reply::written(StatusCode::OK, &session.account(), &details)
-}
-
-async fn delete(context: Context) -> Result<Reply, ContentError> {
-    // Refuses every field.
-    context.body::<IgnoredAny>().await?;
-    context.session.remove().await?;
-    Ok(reply::empty(StatusCode::NO_CONTENT))
 }

@@ -124,7 +124,7 @@ impl ApiRequest {
         self.bytes(name).map_or_else(|| GitBytes::from("HEAD"), GitBytes)
     }
 
-    fn header_items(&self, name: HeaderName) -> impl Iterator<Item = &str> {
+    pub(super) fn header_items(&self, name: HeaderName) -> impl Iterator<Item = &str> {
         let values = self.headers.get_all(name).into_iter().filter_map(|value| value.to_str().ok());
         values.flat_map(|value| value.split(',')).map(str::trim)
     }

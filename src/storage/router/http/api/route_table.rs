@@ -9,13 +9,14 @@ use percent_encoding::percent_decode_str;
 use super::links::full_name;
 use super::routes::Route;
 use super::{
-    archives, commits, contents, edits, forks, grep, merges, objects, openapi, refs, repositories,
-    tags, users,
+    archives, commits, contents, edits, forks, grep, lifecycle, merges, objects, openapi, refs,
+    repositories, tags, users,
 };
 
 pub(super) static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
     let areas = [
         repositories::routes(),
+        lifecycle::routes(),
         forks::routes(),
         refs::routes(),
         contents::routes(),

@@ -19,6 +19,8 @@ type Handler =
 pub(super) enum Action {
     /// An operation on an existing repository.
     Repository(Access, Handler),
+    /// An operation on a name that no repository need have.
+    Name(Access, Handler),
     CreateRepository,
     ListRepositories,
     ShowOwner,
@@ -35,6 +37,13 @@ impl Action {
     {
         Self::Repository(access, Box::new(move |context| Box::pin(handler(context))))
     }
+
+    pub(super) fn name<Work>(access: Access, handler: fn(Context) -> Work) -> Self
+    where
+        Work: Future<Output = Result<Reply, ContentError>> + Send + 'static,
+    {
+        Self::Name(access, Box::new(move |context| Box::pin(handler(context))))
+    }
 }
 
 pub(super) struct Route {
@@ -42,8 +51,6 @@ pub(super) struct Route {
     /// `{owner}` and `{repo}` match one segment. Any other parameter matches the rest of the path.
     pub(super) path: String,
     pub(super) action: Action,
-    /// The OpenAPI `operationId`.
-    pub(super) id: &'static str,
     pub(super) summary: &'static str,
     pub(super) body: Option<Describe>,
     /// A status may have several forms.
@@ -65,7 +72,6 @@ impl Route {
             request: RequestSpec::new(method),
             path: path.to_owned(),
             action,
-            id: "",
             summary: "",
             body: None,
             responses: Vec::new(),
@@ -86,11 +92,32 @@ impl Route {
         Work: Future<Output = Result<Reply, ContentError>> + Send + 'static,
     {
         let action = Action::repository(Access::Write, handler);
+        Self::new(method, &format!("{REPOSITORY_PATH}{path}"), action).keyed()
+    }
+
+    /// Declares an operation that needs admin access. `path` follows the repository's own.
+    pub(super) fn admin<Work>(method: Method, path: &str, handler: fn(Context) -> Work) -> Self
+    where
+        Work: Future<Output = Result<Reply, ContentError>> + Send + 'static,
+    {
+        let action = Action::repository(Access::Admin, handler);
         Self::new(method, &format!("{REPOSITORY_PATH}{path}"), action)
     }
 
-    pub(super) fn named(self, id: &'static str, summary: &'static str) -> Self {
-        Self { id, summary, ..self }
+    /// Gives a repeat with the same `Idempotency-Key` the first answer.
+    pub(super) fn keyed(mut self) -> Self {
+        self.request.is_keyed = true;
+        self
+    }
+
+    pub(super) fn named(mut self, id: &'static str, summary: &'static str) -> Self {
+        self.request.id = id;
+        Self { summary, ..self }
+    }
+
+    pub(super) fn strict(mut self) -> Self {
+        self.request.is_strict = true;
+        self
     }
 
     pub(super) fn query(mut self, query: &'static [&'static str]) -> Self {

@@ -49,7 +49,7 @@ pub(super) fn request(uri: &str, headers: &[(&str, &str)]) -> ApiRequest {
 }
 
 fn route(id: &str) -> &'static Route {
-    ROUTES.iter().find(|route| route.id == id).unwrap()
+    ROUTES.iter().find(|route| route.request.id == id).unwrap()
 }
 
 fn blocks(content: &[u8], size: usize) -> ByteStream {
@@ -85,7 +85,7 @@ fn finds_routes_and_decodes_their_parameters() {
         ("/orgs/a/repos", "list_repositories", "a", b"".as_slice()),
     ] {
         let found = find(&Method::GET, path).unwrap();
-        assert_eq!((found.route.id, found.name.as_str()), (id, name), "{path}");
+        assert_eq!((found.route.request.id, found.name.as_str()), (id, name), "{path}");
         assert_eq!(found.argument, argument, "{path}");
     }
     for path in ["//", "/user/x", "/repos/a", "/repos//b", "/repos/a/%FF", "/repos/a/b/pulls"] {
@@ -171,6 +171,7 @@ fn repository_is_private_only_without_anonymous_reads() {
             pushed_at: None,
             is_mirror: false,
             parent: None,
+            description: None,
         };
         let shown = serde_json::to_value(RepositoryJson::new(&request, info)).unwrap();
         assert_eq!(shown["private"], json!(!allows_anonymous_reads));
@@ -301,14 +302,12 @@ async fn renders_errors() {
 }
 
 #[test]
-fn normalizes_paths_and_owners() {
+fn normalizes_paths() {
     let filter = |path: &str| commits::history_filter(&request(&format!("/?path={path}"), &[]));
     for path in ["./d/a", "d//a/.", "x/../d/a"] {
         assert_eq!(filter(path).unwrap().path.0, b"d/a");
     }
     assert!(filter("d/../..").is_err());
-    assert_eq!(commits::without_owner("a/b", &"a:x".into()).0, b"x");
-    assert_eq!(commits::without_owner("a/b", &"ab:x".into()).0, b"ab:x");
 }
 
 #[test]
@@ -316,12 +315,11 @@ fn refuses_searches_that_git_cannot_take() {
     let search = |query: &str| grep::search(&request(&format!("/?{query}"), &[]));
     let parsed = search("pattern=%5C1&fixed&ignore_case=False&path=./a/&path=*.b").unwrap();
     assert!(parsed.is_fixed && !parsed.ignores_case);
-    assert_eq!(parsed.included, ["a".into(), "*.b".into()]);
-    assert!(search("pattern=%5C%5C1").is_ok());
-    for query in ["", "pattern=a%00", "pattern=(a)%5C1"] {
+    assert_eq!(parsed.included, ["./a/".into(), "*.b".into()]);
+    for query in ["", "pattern=a%00"] {
         assert!(search(query).is_err(), "{query}");
     }
-    for option in ["fixed=maybe", "context=101", "context=-1", "path=..", "exclude=%00"] {
+    for option in ["fixed=maybe", "context=101", "context=-1", "exclude=%00"] {
         assert!(search(&format!("pattern=a&{option}")).is_err(), "{option}");
     }
 }
@@ -364,7 +362,8 @@ fn refuses_parameters_and_headers_that_would_be_ignored() {
         ("grep", "/?path=a&path=b", false),
         ("grep", "/?pattern=a&pattern=b", true),
         ("list_repositories", "/?type=all&sort=full_name&direction=asc", false),
-        ("list_repositories", "/?direction=desc", true),
+        ("list_repositories", "/?type=forks", true),
+        ("grep", "/?pattern=a&glob=b", true),
     ] {
         assert_eq!(
             inputs::check(&route(id).request, &request(uri, &[])).is_err(),
@@ -436,7 +435,7 @@ fn refuses_ambiguous_edits() {
 #[test]
 fn the_document_defines_every_operation_and_schema() {
     let document = openapi::document(&ROUTES);
-    let ids: BTreeSet<_> = ROUTES.iter().map(|route| route.id).collect();
+    let ids: BTreeSet<_> = ROUTES.iter().map(|route| route.request.id).collect();
     assert!(ids.len() == ROUTES.len() && !ids.contains(""));
     let paths = document["paths"].as_object().unwrap().values();
     assert_eq!(paths.map(|path| path.as_object().unwrap().len()).sum::<usize>(), ROUTES.len());

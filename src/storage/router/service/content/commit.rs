@@ -7,13 +7,16 @@ use bytes::Bytes;
 use futures::StreamExt as _;
 use trued_model::fleet::ObjectFormat;
 use trued_model::wire::content::{
-    Answer, Commit, ContentQuery, GitBytes, NewCommit, ObjectQuery, Page, TreeEntry,
+    Answer, ChangeStatus, Commit, ContentQuery, GitBytes, MAX_EDITS, NewCommit, ObjectName,
+    ObjectQuery, Page, TreeEntry,
 };
-use trued_model::wire::push::RefName;
+use trued_model::wire::push::{RefCommand, RefName};
 use trued_runtime::body::ByteStream;
 
-use super::refs::RefWrite;
-use super::tree_edit::{self, BuiltCommit, Directories, FileEdit};
+use super::once::Written;
+use super::packs::{format_of, one_block};
+use super::refs::{RefWrite, already_exists};
+use super::tree_edit::{self, BuiltCommit, Directories, EditAction, FileEdit};
 use super::validate::{self, BRANCH_PREFIX};
 use super::{ContentError, ContentSession, attributes};
 use crate::service::GitError;
@@ -40,6 +43,8 @@ pub struct CommitRequest {
     /// A short name. `None` is the default branch.
     pub branch: Option<GitBytes>,
     pub expected_head: Option<String>,
+    /// Creates the branch from this revision.
+    pub start_point: Option<ObjectName>,
     pub commit: NewCommit,
     pub changes: CommitChanges,
 }
@@ -91,29 +96,105 @@ pub(super) struct Head {
 }
 
 impl ContentSession {
-    /// Commits to an existing branch, or makes the root commit of a repository without branches.
+    /// Commits to an existing or a new branch, or makes the root commit of a repository without
+    /// branches.
     pub async fn commit(&self, request: CommitRequest) -> Result<Committed, ContentError> {
         self.id()?;
-        let CommitRequest { branch, expected_head, commit, changes } = request;
+        let CommitRequest { branch, expected_head, start_point, commit, changes } = request;
         validate::commit(&commit)?;
         let changes = Checked::new(changes)?;
-        let branch = match branch {
-            Some(branch) => branch,
-            None => self.default_branch().await?,
-        };
-
-        let mut write = self.begin_write(&full_name(&branch), expected_head.as_deref()).await?;
-        loop {
-            let parent = self.find_parent(&write, &branch).await?;
-            write.check_expected(parent.as_deref())?;
-            let Unpushed { commit, files, pack } = match &changes {
-                Checked::Files(edits) => self.build(parent.clone(), edits, &commit).await?,
-                Checked::Patch(patch) => self.apply(parent.as_deref(), patch, &commit).await?,
+        let write = async {
+            let branch = match branch {
+                Some(branch) => branch,
+                None => self.default_branch().await?,
             };
-            if write.try_push(parent.as_deref(), Some(&commit.id), Some(pack)).await? {
-                return Ok(Committed { commit, branch, files });
+            let mut write = self.begin_write(&full_name(&branch), expected_head.as_deref()).await?;
+            loop {
+                let parent = match &start_point {
+                    Some(start) => Some(self.find_start(&write, &branch, start).await?),
+                    None => self.find_parent(&write, &branch).await?,
+                };
+                write.check_expected(parent.as_deref())?;
+                let Unpushed { commit, files, pack } = match &changes {
+                    Checked::Files(edits) => self.build(parent.clone(), edits, &commit).await?,
+                    Checked::Patch(patch) => self.apply(parent.as_deref(), patch, &commit).await?,
+                };
+                let old = parent.as_deref().filter(|_| start_point.is_none());
+                if write.try_push(old, Some(&commit.id), Some(one_block(pack))).await? {
+                    return Ok(Committed { commit, branch, files });
+                }
+            }
+        };
+        let mut committed = match self.once(write).await? {
+            Written::Now(committed) => committed,
+            Written::Earlier(update) => self.describe_earlier(&update, &changes).await?,
+        };
+        // A repeat finds them in another order.
+        committed.files.sort_by(|one, other| one.path.0.cmp(&other.path.0));
+        Ok(committed)
+    }
+
+    async fn describe_earlier(
+        &self,
+        update: &RefCommand,
+        changes: &Checked,
+    ) -> Result<Committed, ContentError> {
+        let commit = self.earlier_commit(update).await?;
+        let id = GitBytes::from(commit.id.as_str());
+        let mut paths = Vec::new();
+        if let Checked::Files(edits) = changes {
+            let written = edits.iter().filter(|edit| edit.action != EditAction::Delete);
+            paths.extend(written.map(|edit| edit.path.clone()));
+        } else {
+            let mut page = Page { skip: 0, limit: MAX_EDITS };
+            loop {
+                let query = ObjectQuery::Commit { commit: id.clone(), files: Some(page) };
+                let Answer::Commit { changes: Some(changes), .. } =
+                    self.query(&ContentQuery::Objects(query)).await?.answer
+                else {
+                    return Err(ContentError::unexpected_answer());
+                };
+                let files = changes.files.items.into_iter();
+                let written = files.filter(|file| file.status != ChangeStatus::Removed);
+                paths.extend(written.map(|file| file.path));
+                if !changes.files.has_more {
+                    break;
+                }
+                page.skip += page.limit;
             }
         }
+        let found = self.find_entries(paths.into_iter().map(|path| (id.clone(), path)).collect());
+        let files = found.await?.into_iter().flatten().collect();
+        let branch = update.name.0.strip_prefix(BRANCH_PREFIX).unwrap_or_default();
+        Ok(Committed { commit, branch: GitBytes(branch.to_vec()), files })
+    }
+
+    /// Returns the ID of a commit.
+    pub(super) async fn find_commit(
+        &self,
+        name: ObjectName,
+        not_found: &str,
+    ) -> Result<String, ContentError> {
+        validate::name_length(&name.0)?;
+        let query = ContentQuery::Objects(ObjectQuery::Commit { commit: name, files: None });
+        match self.query_or(&query, not_found).await?.answer {
+            Answer::Commit { commit, .. } => Ok(commit.id),
+            _ => Err(ContentError::unexpected_answer()),
+        }
+    }
+
+    /// Returns the parent for the first commit of a new branch.
+    async fn find_start(
+        &self,
+        write: &RefWrite<'_>,
+        branch: &GitBytes,
+        start: &ObjectName,
+    ) -> Result<String, ContentError> {
+        check_new_branch(branch)?;
+        if write.read().await?.is_some() {
+            return Err(already_exists());
+        }
+        self.find_commit(start.clone(), "The start point does not exist").await
     }
 
     /// Returns the short name of the default branch, which need not exist.
@@ -147,11 +228,7 @@ impl ContentSession {
             return Err(ContentError::unexpected_answer());
         };
         if branches.items.is_empty() {
-            if branch.0 == b"HEAD" || branch.0.starts_with(b"heads/") {
-                let message = format!("{branch} is ambiguous as a branch: use a name such as main");
-                return Err(ContentError::Invalid(message));
-            }
-            return Ok(None);
+            return check_new_branch(branch).map(|()| None);
         }
         // A concurrent root commit may have created this very branch between the queries.
         write.read().await?.map(Some).ok_or_else(|| branch_not_found(branch))
@@ -251,9 +328,12 @@ impl ContentSession {
     }
 }
 
-pub(super) fn format_of(id: &str) -> Result<ObjectFormat, ContentError> {
-    let format = ObjectFormat::ALL.iter().find(|format| format.hex_len() == id.len());
-    format.copied().ok_or_else(ContentError::unexpected_answer)
+fn check_new_branch(branch: &GitBytes) -> Result<(), ContentError> {
+    if branch.0 == b"HEAD" || branch.0.starts_with(b"heads/") {
+        let message = format!("{branch} is ambiguous as a branch: use a name such as main");
+        return Err(ContentError::Invalid(message));
+    }
+    Ok(())
 }
 
 pub(super) fn full_name(branch: &GitBytes) -> RefName {

@@ -17,8 +17,12 @@ use super::{ContentError, ContentSession};
 impl ContentSession {
     /// Points `HEAD` at a visible branch, given by its short name.
     pub async fn set_default_branch(&self, branch: &str) -> Result<(), ContentError> {
-        let id = self.id()?;
         self.require_admin("change the default branch")?;
+        self.once(self.write_default_branch(branch)).await.map(drop)
+    }
+
+    async fn write_default_branch(&self, branch: &str) -> Result<(), ContentError> {
+        let id = self.id()?;
         let name = format!("refs/heads/{branch}");
         // Until this is dropped, the branch cannot be deleted through this router's API.
         let write = self.begin_write(&RefName(name.clone().into_bytes()), None).await?;
@@ -41,9 +45,10 @@ impl ContentSession {
         let coordinator = Arc::clone(&self.backend.push_coordinator);
         let user = self.user().to_owned();
         let repository = self.name.clone();
+        let key = self.idempotency_key.get().cloned();
         let (sender, receiver) = oneshot::channel();
         self.backend.push_coordinator.tasks.spawn_once(async move {
-            let result = push::set_head(&coordinator, permit, &user, &branch).await;
+            let result = push::set_head(&coordinator, permit, &user, &branch, key.as_ref()).await;
             // Audit failures too: the update may have been committed despite the error.
             let error = result.as_ref().err().map(ToString::to_string);
             let event = AuditEvent {

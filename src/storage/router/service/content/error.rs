@@ -178,3 +178,11 @@ impl From<ForkError> for ContentError {
         }
     }
 }
+
+pub(super) fn change_failed(error: DatabaseError) -> ContentError {
+    match error {
+        DatabaseError::Rejected(reason) => ContentError::Conflict(reason),
+        // The transaction may have committed.
+        error => ContentError::OutcomeUnknown(ContentError::from(error).to_string()),
+    }
+}

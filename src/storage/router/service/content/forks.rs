@@ -20,7 +20,7 @@ use trued_replication::creation::fork::{ForkAccessCheck, ForkOptions};
 use trued_replication::push::{AccessCheck as _, authorizer_unavailable};
 
 use super::repository::CreationRight;
-use super::{ContentError, ContentSession, NewRepository, RepositoryInfo};
+use super::{ContentError, ContentSession, Description, NewRepository, RepositoryInfo};
 use crate::authorize::{Access, AuthDecision, AuthTarget, ClientCredentials};
 use crate::service::GitError;
 use crate::service::context::RequestContext;
@@ -101,7 +101,7 @@ impl ContentSession {
     /// the future is dropped.
     pub async fn fork(&self, fork: NewFork) -> Result<RepositoryInfo, ContentError> {
         let source = self.id()?;
-        let destination = self.authorize_name(fork.name).await?;
+        let destination = self.authorize_name(fork.name, Access::Write).await?;
         let right = destination.check_creation().await?;
         destination.check_unrestricted(right)?;
         let branch = self.forked_branch(fork.refs).await?;
@@ -141,12 +141,19 @@ impl ContentSession {
 
         let interrupted = |_| ContentError::OutcomeUnknown("the fork was interrupted".to_owned());
         let created = receiver.await.map_err(interrupted)??;
-        let options = NewRepository { format: created.object_format, auto_init: false };
+        let description = self.summary().await.ok().and_then(|source| source.description);
+        let description = Description::new(description.unwrap_or_default()).unwrap_or_default();
+        let options =
+            NewRepository { format: created.object_format, auto_init: false, description };
         destination.finish_creation(options).await
     }
 
-    /// Opens a session with write access to another name, as the authorization layer would.
-    async fn authorize_name(&self, name: String) -> Result<Self, ContentError> {
+    /// Opens a session with access to another name, as the authorization layer would.
+    pub(super) async fn authorize_name(
+        &self,
+        name: String,
+        access: Access,
+    ) -> Result<Self, ContentError> {
         let target = GitRequestTarget::new(name, GitEndpoint::Content).ok_or(GitError::NotFound)?;
         let route = self.backend.route_cache.resolve(&target).await;
         let found = route.as_ref().ok().and_then(Option::as_deref);
@@ -154,7 +161,7 @@ impl ContentSession {
         let own = &self.context.claim;
         let claim = Arc::new(AccessClaim {
             authorizer: Arc::clone(&own.authorizer),
-            access: Access::Write,
+            access,
             proof: own.proof.clone(),
             address: own.address,
             granted: OnceLock::new(),

@@ -8,10 +8,12 @@ use trued_model::wire::content::{
 use trued_pack::{ObjectKind, PackBuilder};
 use trued_runtime::memory::Reservation;
 
-use super::commit::{format_of, full_name};
+use super::commit::full_name;
+use super::once::Written;
+use super::packs::{format_of, one_block};
 use super::refs::{check_expected, ref_command};
 use super::tree_edit::{Copies, EditAction, ExpectedFile, FileEdit};
-use super::{ContentError, ContentSession, validate};
+use super::{ContentError, ContentSession, relatives, validate};
 use crate::service::GitError;
 
 const NO_HEAD: &str = "Head does not exist";
@@ -33,9 +35,13 @@ impl MergeRequest {
         if self.files.is_empty() {
             return Ok(());
         }
+        if self.method == MergeMethod::FastForward {
+            return Err(ContentError::Invalid("a fast-forward takes no files".to_owned()));
+        }
         // A resolution must never meet other content than that for which it was written.
-        let is_pinned = validate::object_id(&self.head.to_string()).is_ok()
-            && self.expected_head.as_ref().is_some_and(|base| base.len() == self.head.0.len());
+        let (_, head) = relatives::split(&self.head.0);
+        let is_pinned = validate::object_id(&String::from_utf8_lossy(head)).is_ok()
+            && self.expected_head.as_ref().is_some_and(|base| base.len() == head.len());
         if !is_pinned {
             let message = "files needs full commit IDs as expected_head and head: give the \
                            base_sha and head_sha of the preview";
@@ -52,10 +58,28 @@ impl ContentSession {
         mut request: MergeRequest,
         commit: NewCommit,
     ) -> Result<Option<Commit>, ContentError> {
-        let id = self.id()?;
         validate::commit(&commit)?;
         request.validate()?;
+        let earlier = match self.once(self.write_merge(&request, &commit)).await? {
+            Written::Now(Some(merged)) => return Ok(Some(merged)),
+            // An earlier try may be why the branch contains the head.
+            Written::Now(None) => self.earlier_update().await?,
+            Written::Earlier(update) => Some(update),
+        };
+        match earlier {
+            Some(update) => self.earlier_commit(&update).await.map(Some),
+            None => Ok(None),
+        }
+    }
+
+    async fn write_merge(
+        &self,
+        request: &MergeRequest,
+        commit: &NewCommit,
+    ) -> Result<Option<Commit>, ContentError> {
+        let id = self.id()?;
         let name = full_name(&request.base);
+        let located = self.locate(request.head.clone()).await?;
         let rules = self.backend.push_coordinator.rules_for(id).await?;
         let mut write = self.begin_write(&name, request.expected_head.as_deref()).await?;
         loop {
@@ -68,11 +92,12 @@ impl ContentSession {
             }
 
             let base = GitBytes::from(old.as_str());
-            let head = request.head.clone();
+            let head = located.name.clone();
             let method = request.method;
             let commit = commit.clone();
             let resolution = self.resolution(&old, &request.files).await?;
             let query = ObjectQuery::Merge { base, head, method, resolution, commit };
+            let query = located.supply(query).await?;
             let reply = self.query_or(&ContentQuery::Objects(query), NO_HEAD).await?;
             let merged = match reply.answer {
                 Answer::Merge(MergeResult::Merged(merged)) => merged,
@@ -82,8 +107,13 @@ impl ContentSession {
                 }
                 _ => return Err(ContentError::unexpected_answer()),
             };
-            let pack = self.buffer(reply.data).await?;
-            if write.try_push(Some(&old), Some(&merged.id), Some(pack)).await? {
+            let built = self.buffer(reply.data).await?;
+            self.copy_lfs(&located).await?;
+            let pack = match method {
+                MergeMethod::FastForward => located.pack().await?,
+                MergeMethod::Merge | MergeMethod::Squash => Some(one_block(built)),
+            };
+            if write.try_push(Some(&old), Some(&merged.id), pack).await? {
                 return Ok(Some(*merged));
             }
         }
@@ -105,7 +135,9 @@ impl ContentSession {
 
         let resolution = self.resolution(&current, &files).await?;
         let base = GitBytes(current.into_bytes());
-        let query = ObjectQuery::Preview { base, head, method, resolution };
+        let located = self.locate(head).await?;
+        let query = ObjectQuery::Preview { base, head: located.name.clone(), method, resolution };
+        let query = located.supply(query).await?;
         let reply = self.query_or(&ContentQuery::Objects(query), NO_HEAD).await?;
         match reply.answer {
             Answer::Preview(preview) => Ok((*preview, reply.memory)),

@@ -2,19 +2,20 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use tokio::time::Instant;
 use trued_model::backoff::Backoff;
 use trued_model::checksum::RefTarget;
 use trued_model::permissions::matches_glob;
 use trued_model::refusal::Refusal;
 use trued_model::refusal::RefusalKind;
-use trued_model::wire::content::{Answer, ContentQuery, RefEntry};
+use trued_model::wire::content::{Answer, ContentQuery, ObjectName, ObjectQuery, RefEntry};
 use trued_model::wire::push::{RefCommand, RefName};
 use trued_replication::push::{AccessCheck as _, PushContext, Submission, submit};
+use trued_runtime::body::ByteStream;
 
+use super::once::{Written, new_id};
 use super::validate::{self, BRANCH_PREFIX};
-use super::{ContentError, ContentSession};
+use super::{ContentError, ContentSession, Located};
 use crate::service::push::READ_ONLY_MESSAGE;
 use crate::service::ref_locks::Turn;
 
@@ -23,6 +24,15 @@ const TURN_TIMEOUT: Duration = Duration::from_mins(1);
 /// How long a write then starts again while other routers' pushes move its ref.
 const RETRY_PERIOD: Duration = Duration::from_secs(30);
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(200));
+
+/// What a ref is set to.
+#[derive(Debug, Clone)]
+pub enum RefValue {
+    /// The ID of an object that the repository has.
+    Object(String),
+    /// A commit of this repository or of a relative.
+    Revision(ObjectName),
+}
 
 /// One write to a ref, over all its tries.
 pub(super) struct RefWrite<'a> {
@@ -42,6 +52,14 @@ impl RefWrite<'_> {
         self.session.read_ref(&self.name).await
     }
 
+    /// Returns the ref's value, if it exists and is the expected one.
+    async fn read_existing(&self) -> Result<String, ContentError> {
+        let missing = || ContentError::Invalid("Reference does not exist".to_owned());
+        let current = self.read().await?.ok_or_else(missing)?;
+        self.check_expected(Some(&current))?;
+        Ok(current)
+    }
+
     /// Fails if the client expects another value than `current`.
     pub(super) fn check_expected(&self, current: Option<&str>) -> Result<(), ContentError> {
         check_expected(&self.name, self.expected.as_deref(), current)
@@ -52,11 +70,10 @@ impl RefWrite<'_> {
         &mut self,
         old: Option<&str>,
         new: Option<&str>,
-        pack: Option<Bytes>,
+        pack: Option<ByteStream>,
     ) -> Result<bool, ContentError> {
         let command = ref_command(&self.name, old, new);
-        let submission = Submission { command, pack, fast_forward_only: self.fast_forward_only };
-        match self.session.push(submission).await {
+        match self.session.push(command, pack, self.fast_forward_only).await {
             Ok(()) => Ok(true),
             Err(Refusal { kind: RefusalKind::Stale, .. })
                 if self.expected.is_none() && Instant::now() < self.retry_until =>
@@ -98,34 +115,46 @@ impl ContentSession {
         Ok(branches.iter().map(|name| rules.protects(name)).collect())
     }
 
-    /// Creates a ref to an object that the repository has.
-    pub async fn create_ref(&self, name: RefName, new: &str) -> Result<RefEntry, ContentError> {
-        self.check_writable(&name)?;
-        let new = validate::object_id(new)?;
-        let command = ref_command(&name, None, Some(&new));
-        match self.push(Submission { command, pack: None, fast_forward_only: false }).await {
-            Ok(()) => Ok(self.written_ref(name, new).await),
-            Err(Refusal { kind: RefusalKind::Stale, .. }) => {
-                Err(ContentError::Invalid("Reference already exists".to_owned()))
+    pub async fn create_ref(&self, name: RefName, new: RefValue) -> Result<RefEntry, ContentError> {
+        let write = async {
+            self.check_writable(&name)?;
+            let new = self.locate_value(new).await?;
+            self.copy_lfs(&new).await?;
+            let command = ref_command(&name, None, Some(&new.name.to_string()));
+            match self.push(command, new.pack().await?, false).await {
+                Ok(()) => Ok(new.name.to_string()),
+                Err(Refusal { kind: RefusalKind::Stale, .. }) => Err(already_exists()),
+                Err(refusal) => Err(ContentError::of_push(refusal)),
             }
-            Err(refusal) => Err(ContentError::of_push(refusal)),
-        }
+        };
+        let written = self.once(write).await?;
+        self.written_ref(name, written).await
     }
 
     /// Moves a ref. Unless `force` is set, `new` must be a descendant of its value.
     pub async fn update_ref(
         &self,
         name: RefName,
-        new: &str,
+        new: RefValue,
         force: bool,
         expected: Option<&str>,
     ) -> Result<RefEntry, ContentError> {
-        self.id()?;
-        let new = validate::object_id(new)?;
-        let mut write = self.begin_write(&name, expected).await?;
-        write.fast_forward_only = !force;
-        replace_value(write, Some(&new)).await?;
-        Ok(self.written_ref(name, new).await)
+        let write = async {
+            self.check_writable(&name)?;
+            let new = self.locate_value(new).await?;
+            self.copy_lfs(&new).await?;
+            let id = new.name.to_string();
+            let mut write = self.begin_write(&name, expected).await?;
+            write.fast_forward_only = !force;
+            loop {
+                let old = write.read_existing().await?;
+                if write.try_push(Some(&old), Some(&id), new.pack().await?).await? {
+                    return Ok(id);
+                }
+            }
+        };
+        let written = self.once(write).await?;
+        self.written_ref(name, written).await
     }
 
     pub async fn delete_ref(
@@ -133,8 +162,31 @@ impl ContentSession {
         name: RefName,
         expected: Option<&str>,
     ) -> Result<(), ContentError> {
-        let write = self.begin_write(&name, expected).await?;
-        replace_value(write, None).await
+        let write = async {
+            let mut write = self.begin_write(&name, expected).await?;
+            loop {
+                let old = write.read_existing().await?;
+                if write.try_push(Some(&old), None, None).await? {
+                    return Ok(());
+                }
+            }
+        };
+        self.once(write).await.map(drop)
+    }
+
+    /// The result is named by its ID.
+    async fn locate_value(&self, value: RefValue) -> Result<Located, ContentError> {
+        match value {
+            RefValue::Object(id) => Ok(Located::here(validate::object_id(&id)?.as_str().into())),
+            RefValue::Revision(name) => {
+                let located = self.locate(name).await?;
+                if located.repository().is_some() {
+                    return Ok(located);
+                }
+                let id = self.find_commit(located.name, "The source does not exist").await?;
+                Ok(Located::here(id.as_str().into()))
+            }
+        }
     }
 
     /// Waits for this router's earlier writes to the ref.
@@ -168,6 +220,10 @@ impl ContentSession {
         if self.backend.route_cache.is_database_down() {
             return Err(ContentError::unavailable(READ_ONLY_MESSAGE));
         }
+        self.check_ref_limit(name)
+    }
+
+    pub(super) fn check_ref_limit(&self, name: &RefName) -> Result<(), ContentError> {
         if let Some(patterns) = self.context.claim.ref_limit()
             && !patterns.iter().any(|pattern| matches_glob(pattern.as_bytes(), &name.0))
         {
@@ -196,7 +252,14 @@ impl ContentSession {
         }
     }
 
-    async fn push(&self, submission: Submission) -> Result<(), Refusal> {
+    async fn push(
+        &self,
+        command: RefCommand,
+        pack: Option<ByteStream>,
+        fast_forward_only: bool,
+    ) -> Result<(), Refusal> {
+        let key = self.idempotency_key.get().cloned();
+        let submission = Submission { command, pack, fast_forward_only, key };
         let context = PushContext {
             repository: self.id().map_err(|_| Refusal::removed())?,
             client: self.context.client.clone(),
@@ -207,27 +270,27 @@ impl ContentSession {
         result
     }
 
-    /// Describes a ref that was just written. A failure to peel it must not fail the write.
-    async fn written_ref(&self, name: RefName, id: String) -> RefEntry {
+    /// Describes a ref as it was written. A failure to peel it must not fail the write.
+    async fn written_ref(
+        &self,
+        name: RefName,
+        written: Written<String>,
+    ) -> Result<RefEntry, ContentError> {
+        let id = match written {
+            Written::Now(id) => id,
+            Written::Earlier(update) => new_id(&update)?,
+        };
+        let query = ContentQuery::Objects(ObjectQuery::Tag { tag: id.as_str().into() });
+        let mut peeled = None;
         if !name.0.starts_with(BRANCH_PREFIX)
-            && let Ok(Some(entry)) = self.find_ref(&name).await
-            && entry.id == id
+            && let Ok(Answer::Tag(tag)) = self.query(&query).await.map(|reply| reply.answer)
         {
-            return entry;
+            peeled = Some(tag.target);
         }
-        RefEntry { name, target: None, id, peeled: None }
+        Ok(RefEntry { name, target: None, id, peeled })
     }
 }
 
-/// Moves an existing ref to `new`, or deletes it.
-async fn replace_value(mut write: RefWrite<'_>, new: Option<&str>) -> Result<(), ContentError> {
-    loop {
-        let Some(old) = write.read().await? else {
-            return Err(ContentError::Invalid("Reference does not exist".to_owned()));
-        };
-        write.check_expected(Some(&old))?;
-        if write.try_push(Some(&old), new, None).await? {
-            return Ok(());
-        }
-    }
+pub(super) fn already_exists() -> ContentError {
+    ContentError::Invalid("Reference already exists".to_owned())
 }

@@ -1,17 +1,17 @@
-//! Describes, creates and removes a repository.
+//! Describes and creates a repository.
 
-use trued_db::DatabaseError;
-use trued_db::storage::repositories::{self, RepositorySummary, RequestedRemoval};
+use trued_db::storage::repositories::{self, RepositorySummary};
 use trued_db::write_gate;
 use trued_model::fleet::ObjectFormat;
 use trued_model::id::RepositoryId;
 use trued_model::wire::content::{GitBytes, Identity, NewCommit};
-use trued_model::write_gate::{Actor, Remove};
+use trued_model::write_gate::{Actor, Configure};
 use trued_model::{ByteSize, Timestamp};
 use trued_replication::creation::CreateRequest;
 use trued_replication::push::AccessCheck as _;
 use trued_runtime::clock;
 
+use super::error::change_failed;
 use super::validate::is_delimiter;
 use super::{
     CommitChanges, CommitRequest, ContentError, ContentSession, EditAction, ExpectedFile, FileEdit,
@@ -35,6 +35,7 @@ pub struct RepositoryInfo {
     pub is_mirror: bool,
     /// The repository that it was forked from, which the client may be unable to read.
     pub parent: Option<RepositoryId>,
+    pub description: Option<String>,
 }
 
 impl From<RepositorySummary> for RepositoryInfo {
@@ -49,12 +50,37 @@ impl From<RepositorySummary> for RepositoryInfo {
             pushed_at: summary.last_pushed_at,
             is_mirror: summary.is_mirror,
             parent: summary.parent_id,
+            description: summary.description,
         }
     }
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// One line about a repository, or none.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Description(String);
+
+impl Description {
+    /// GitHub's limit.
+    const MAX_CHARS: usize = 350;
+
+    pub fn new(text: String) -> Result<Self, ContentError> {
+        if text.chars().count() > Self::MAX_CHARS || text.contains(char::is_control) {
+            return Err(ContentError::Invalid(format!(
+                "the description may have {} characters, and no control characters",
+                Self::MAX_CHARS
+            )));
+        }
+        Ok(Self(text))
+    }
+
+    pub fn as_str(&self) -> Option<&str> {
+        Some(self.0.as_str()).filter(|text| !text.is_empty())
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NewRepository {
+    pub description: Description,
     pub format: ObjectFormat,
     /// Whether to make a first commit with a `README.md`.
     pub auto_init: bool,
@@ -132,7 +158,7 @@ impl ContentSession {
     }
 
     /// Checks that the client may do what affects the whole repository.
-    pub(super) fn require_admin(&self, action: &str) -> Result<(), ContentError> {
+    pub fn require_admin(&self, action: &str) -> Result<(), ContentError> {
         if self.context.claim.access < Access::Admin {
             return Err(ContentError::Rejected(format!("you need admin access to {action}")));
         }
@@ -143,26 +169,10 @@ impl ContentSession {
         Ok(())
     }
 
-    /// Removes the repository as `trued repo remove` does, so an operator can undelete it.
-    ///
-    /// A router cannot sign the repository's record. A controller delivers it within a second.
-    pub async fn remove(&self) -> Result<(), ContentError> {
-        let id = self.id()?;
-        self.require_admin("delete a repository")?;
-        // Otherwise a repeated deletion of `NAME.git` would delete `NAME`.
-        if self.context.target.name != self.name {
-            let message = format!("to delete this repository, use its exact name, {}", self.name);
-            return Err(ContentError::Conflict(message));
-        }
+    pub async fn set_description(&self, description: &Description) -> Result<(), ContentError> {
         let db = &self.backend.creator.database;
-        let permit = write_gate::permit(db, Remove, Actor::Client, id).await??;
-        let removal = RequestedRemoval::prepare(db, permit, &self.name).await?;
-        let commit = removal.commit(db, self.user(), "deleted through the content API");
-        commit.await.map_err(|error| match error {
-            DatabaseError::Rejected(_) => ContentError::Git(GitError::NotFound),
-            // The transaction may have committed.
-            error => ContentError::OutcomeUnknown(ContentError::from(error).to_string()),
-        })
+        let permit = write_gate::permit(db, Configure, Actor::Client, self.id()?).await??;
+        repositories::set_description(db, permit, description.as_str()).await.map_err(change_failed)
     }
 
     /// Like [`Self::describe`], without the default branch.
@@ -176,6 +186,9 @@ impl ContentSession {
     async fn initialize(&self, options: NewRepository) -> Result<RepositoryInfo, ContentError> {
         let route = self.resolve().await?.filter(|route| route.name == self.name);
         *self.route.lock() = route;
+        if options.description.as_str().is_some() {
+            self.set_description(&options.description).await?;
+        }
         if options.auto_init {
             let title = self.name.rsplit('/').next().unwrap_or_default();
             let readme = FileEdit {
@@ -192,8 +205,14 @@ impl ContentSession {
             let message = "Initial commit".to_owned();
             let commit = NewCommit { committer: author.clone(), author, message };
             let changes = CommitChanges::Files(vec![readme]);
-            self.commit(CommitRequest { branch: None, expected_head: None, commit, changes })
-                .await?;
+            self.commit(CommitRequest {
+                branch: None,
+                expected_head: None,
+                start_point: None,
+                commit,
+                changes,
+            })
+            .await?;
         }
         self.describe().await
     }

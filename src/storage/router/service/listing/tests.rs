@@ -33,7 +33,8 @@ async fn lister(db: &Database, names: &[&str]) -> RepositoryLister {
 
 fn request(owner: &str, secret: &str, skip: usize, after: Option<String>) -> ListRequest {
     ListRequest {
-        owner: owner.to_owned(),
+        owner: Some(owner.to_owned()),
+        order: ListOrder::default(),
         credentials: ClientCredentials::parse(&format!("Bearer {secret}")),
         address: ADDRESS,
         after,
@@ -94,7 +95,8 @@ async fn only_a_signed_cursor_resumes_beyond_the_budget_and_needs_no_repository(
         (foreign, 2, true),
     ] {
         let request = request("a", "unused", 0, Some(after.clone()));
-        let found = lister.scan(&request, Some(patterns.as_slice()), &key, budget).await.unwrap();
+        let found =
+            lister.scan(&request, "a/", Some(patterns.as_slice()), &key, budget).await.unwrap();
         assert_eq!(found.items.len(), usize::from(is_reached), "{after}");
         assert_eq!(found.has_more, !is_reached, "{after}");
     }
@@ -103,7 +105,7 @@ async fn only_a_signed_cursor_resumes_beyond_the_budget_and_needs_no_repository(
 #[test]
 fn reads_only_the_names_that_a_pattern_can_match() {
     let covers = |pattern: &str, name: &str| {
-        let ranges = name_ranges("a", Some(&[pattern.to_owned()]));
+        let ranges = name_ranges("a/", Some(&[pattern.to_owned()]));
         ranges.iter().any(|range| range.contains(&name.to_owned()))
     };
     for (pattern, name) in [("a/x", "a/x"), ("a/x*", "a/x"), ("a/x*", "a/xy"), ("**", "a/b/c")] {

@@ -10,7 +10,7 @@ use trued_git::tree::empty_tree;
 use trued_model::humanize::truncate;
 use trued_model::wire::content::{Answer, GitBytes, MAX_EDITS, NewCommit, TreeEntry};
 
-use self::patch::Batch;
+use self::patch::{Batch, Totals};
 use super::budget::Budget;
 use super::process::Process;
 use super::raw_diff::{self, Change, Version};
@@ -54,13 +54,23 @@ pub(super) async fn apply(
 }
 
 async fn apply_to_index(workspace: &Workspace<'_>, base: &str, batch: &Batch) -> Result<(), Stop> {
-    let options = apply_options(batch, "--cached --verbose --whitespace=nowarn");
+    let options =
+        apply_options(batch, "--cached --verbose --whitespace=nowarn --numstat -z --apply");
     let command = workspace.command(&options, &[])?;
     let mut git = Process::start(workspace.context(), command.with_noise(is_progress))?;
     git.write(&batch.text).await?;
+    git.close_input();
+    let mut applied = Totals::default();
+    while let Some(record) = git.next_text(0).await? {
+        let mut counts = record.split('\t').map(|count| count.parse().unwrap_or(0));
+        applied.add_file(counts.next().unwrap_or(0), counts.next().unwrap_or(0));
+    }
     let exit = git.exit().await?;
-    if exit.ok() {
+    if exit.ok() && applied == batch.totals {
         return Ok(());
+    }
+    if exit.ok() {
+        return Err(cannot_apply("git would skip a part of it; create it with `git diff`").into());
     }
     if exit.was_killed() || exit.failed_to_allocate() {
         return Err(git.failure(&exit).into());

@@ -1,22 +1,28 @@
 //! Searches the text files of a commit with `git grep`, which is stopped at a limit.
 
+mod globs;
+mod pattern;
+
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt as _;
 
 use trued_git::GitCommand;
 use trued_model::wire::content::{Answer, FoundLine, GitBytes, MatchedFile, Search};
 
+use self::pattern::{Pcre, TOO_COMPLEX};
 use super::budget::Budget;
-use super::process::{Process, unexpected_output};
+use super::process::{Process, interrupted, unexpected_output};
 use super::{MAX_PATH_LEN, QueryContext, QueryError};
 
 /// Only a matching line has a column, which tells it from its context.
-const GREP: &str = "grep -I -z --line-number --column --no-color --no-textconv --threads=1";
+const GREP: &str = "grep -P -I -z --line-number --column --no-color --no-textconv --threads=1";
 /// Longer lines are generated, and a few of them would fill the answer.
 const MAX_LINE_BYTES: usize = 4 << 10;
 /// Bytes that git writes beside a path or a line: a separator, a commit's ID or a column.
 const MAX_PREFIX_BYTES: usize = 100;
-const INVALID_PATTERN: &str = "fatal: -e option, ";
+/// How git reports that PCRE cannot compile a pattern, or has reached a limit while matching.
+const PCRE_LIMITS: [&str; 2] = ["fatal: -e option, ", "fatal: pcre2_"];
+const NO_PCRE: &str = "fatal: cannot use Perl-compatible regexes";
 
 pub(super) async fn grep(
     context: QueryContext<'_>,
@@ -24,7 +30,13 @@ pub(super) async fn grep(
     commit: String,
     search: &Search,
 ) -> Result<Answer, QueryError> {
-    let mut git = Process::start(context, command(context, &commit, search))?;
+    let owned = search.clone();
+    let translate =
+        move || Ok::<_, String>((pattern::translate(&owned)?, globs::pathspecs(&owned)?));
+    let translated = trued_runtime::blocking::run(translate).await;
+    let (pcre, pathspecs) =
+        translated.map_err(|error| interrupted(error.to_string()))?.map_err(QueryError::refused)?;
+    let mut git = Process::start(context, command(context, &commit, search, pcre, pathspecs))?;
     let mut files: Vec<MatchedFile> = Vec::new();
     let mut matches = 0;
     while let Some((path, line)) = next_line(&mut git).await? {
@@ -43,45 +55,30 @@ pub(super) async fn grep(
     }
 
     let exit = git.exit().await?;
-    if let Some(reason) = exit.stderr.strip_prefix(INVALID_PATTERN) {
-        return Err(QueryError::refused(format!("invalid pattern {}", reason.trim_end())));
+    if exit.stderr.starts_with(NO_PCRE) {
+        return Err(QueryError::refused(
+            "a fileserver's git was built without PCRE; tell an operator",
+        ));
     }
-    if exit.crashed() {
-        return Err(QueryError::refused("the pattern or the tree is too complex to search"));
+    if exit.crashed() || PCRE_LIMITS.iter().any(|start| exit.stderr.starts_with(start)) {
+        return Err(QueryError::refused(TOO_COMPLEX));
     }
     git.check_negative(&exit)?;
     Ok(Answer::Matches { commit, files, is_truncated: false })
 }
 
-fn command(context: QueryContext<'_>, commit: &str, search: &Search) -> GitCommand {
-    // Git puts a fixed pattern between PCRE's `\Q` and `\E`, and lets an `\E` in it end the quote.
-    let (syntax, pattern) = match &search.pattern.0 {
-        text if !search.is_fixed => ("-E", text.clone()),
-        text if text.contains(&b'\\') => ("-E", escape(text)),
-        text => ("-F", text.clone()),
-    };
-    let mut arguments: Vec<OsString> = vec![syntax.into()];
-    arguments.extend(search.ignores_case.then(|| "-i".into()));
-    arguments.push(format!("--context={}", search.context).into());
-    arguments.extend(["-e".into(), OsString::from_vec(pattern)]);
-    arguments.extend([commit.into(), "--".into()]);
-    // Git reads no other magic after this one, and reports no path as invalid.
-    for (magic, paths) in [(":(top)", &search.included), (":(top,exclude)", &search.excluded)] {
-        let pathspec = |path: &GitBytes| OsString::from_vec([magic.as_bytes(), &path.0].concat());
-        arguments.extend(paths.iter().map(pathspec));
-    }
+fn command(
+    context: QueryContext<'_>,
+    commit: &str,
+    search: &Search,
+    pcre: Pcre,
+    pathspecs: Vec<Vec<u8>>,
+) -> GitCommand {
+    let lines = format!("--context={}", search.context);
+    let options = [lines, "-e".into(), pcre.text, commit.into(), "--".into()].map(OsString::from);
+    let arguments = options.into_iter().chain(pathspecs.into_iter().map(OsString::from_vec));
     let command = context.command(GREP, arguments);
-    // Matching by characters is several times slower, and an ASCII pattern hardly needs it.
-    match str::from_utf8(&search.pattern.0) {
-        Ok(text) if !text.is_ascii() => command.env("LC_ALL", "C.UTF-8".into()),
-        _ => command,
-    }
-}
-
-/// Returns the extended regular expression that matches `text`.
-fn escape(text: &[u8]) -> Vec<u8> {
-    let backslash = |byte: &u8| br"\.[()*+?{|^$".contains(byte).then_some(b'\\');
-    text.iter().flat_map(|byte| backslash(byte).into_iter().chain([*byte])).collect()
+    if pcre.is_unicode { command.env("LC_ALL", "C.UTF-8".into()) } else { command }
 }
 
 /// Reads `[--\n]COMMIT:PATH\0NUMBER\0[COLUMN\0]TEXT\n`.

@@ -183,7 +183,11 @@ fn select(id: &str, filter: &HistoryFilter) -> Option<Vec<OsString>> {
     Some(arguments)
 }
 
-async fn read(context: QueryContext<'_>, budget: &mut Budget, id: &str) -> Result<Commit, Stop> {
+pub(super) async fn read(
+    context: QueryContext<'_>,
+    budget: &mut Budget,
+    id: &str,
+) -> Result<Commit, Stop> {
     let selection = Selection::Range { base: None, head: id };
     let mut commits = list(context, budget, 0, 1, selection).await?;
     Ok(commits.pop().ok_or_else(|| unexpected_output("rev-list"))?)

@@ -1,4 +1,4 @@
-//! Builds or previews a merge or a squash, in a [`Workspace`].
+//! Builds or previews a merge, a squash or a fast-forward, in a [`Workspace`].
 
 mod conflicts;
 
@@ -11,7 +11,7 @@ use super::changes::{self, FIRST_FILES};
 use super::reader::ObjectReader;
 use super::revisions::{self, Root};
 use super::workspace::Workspace;
-use super::{Answered, QueryContext, Resolved, Stop, attributes, clean_clone, history};
+use super::{Answered, QueryContext, QueryError, Resolved, Stop, attributes, clean_clone, history};
 
 pub(super) struct Merge {
     base: Root,
@@ -54,7 +54,14 @@ impl Merge {
         commit: &NewCommit,
     ) -> Result<Answered, Stop> {
         let up_to_date = || Ok(Answer::Merge(MergeResult::UpToDate).into());
-        let Some(prepared) = self.prepare(context, budget).await? else { return up_to_date() };
+        if self.is_up_to_date(context).await? {
+            return up_to_date();
+        }
+        if self.method == MergeMethod::FastForward {
+            let head = history::read(context, budget, &self.head).await?;
+            return Ok(Answer::Merge(MergeResult::Merged(Box::new(head))).into());
+        }
+        let prepared = self.prepare(context, budget).await?;
         let workspace = &prepared.workspace;
         let work = async {
             let Some(merged) = self.merge(&prepared, budget, resolution).await? else {
@@ -81,7 +88,10 @@ impl Merge {
         let base = self.base.commit.clone();
         let head = self.head.clone();
         let mut preview = MergePreview { base, head, changes: None, conflicts: None };
-        let Some(prepared) = self.prepare(context, budget).await? else { return Ok(preview) };
+        if self.is_up_to_date(context).await? {
+            return Ok(preview);
+        }
+        let prepared = self.prepare(context, budget).await?;
         let workspace = &prepared.workspace;
         let merged = workspace.limit(self.merge(&prepared, budget, resolution)).await?;
         let Some(Merged { tree, conflicts }) = merged else { return Ok(preview) };
@@ -96,20 +106,27 @@ impl Merge {
         Ok(preview)
     }
 
-    /// Returns `None` if the base contains the head.
+    /// Returns whether the base contains the head. Refuses a fast-forward that is none.
+    async fn is_up_to_date(&self, context: QueryContext<'_>) -> Result<bool, Stop> {
+        let common = history::merge_base(context, &self.base.commit, &self.head).await?;
+        let has_diverged = common != self.head && common != self.base.commit;
+        if has_diverged && self.method == MergeMethod::FastForward {
+            let reason = "Update is not a fast forward: the base has commits that the head lacks";
+            return Err(QueryError::refused(reason).into());
+        }
+        Ok(common == self.head)
+    }
+
     async fn prepare<'a>(
         &self,
         context: QueryContext<'a>,
         budget: &mut Budget,
-    ) -> Result<Option<Prepared<'a>>, Stop> {
-        if history::merge_base(context, &self.base.commit, &self.head).await? == self.head {
-            return Ok(None);
-        }
+    ) -> Result<Prepared<'a>, Stop> {
         let attributes =
             attributes::of_merge(context, budget, &self.base.commit, &self.head).await?;
         let has_attributes = attributes.is_some();
         let workspace = Workspace::create(context, attributes.unwrap_or_default()).await?;
-        Ok(Some(Prepared { workspace, has_attributes }))
+        Ok(Prepared { workspace, has_attributes })
     }
 
     /// Returns `None` for a squash that changes nothing.

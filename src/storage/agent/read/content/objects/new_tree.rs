@@ -19,7 +19,7 @@ pub(super) async fn check(
     objects: &NewObjects,
 ) -> Result<(), Stop> {
     let workspace = Workspace::create(context, Vec::new()).await?;
-    workspace.limit(async { Ok(workspace.add(objects).await?) }).await?;
+    workspace.limit(async { Ok(workspace.add(&objects.pack).await?) }).await?;
     let context = workspace.context();
     let base = parent.unwrap_or_else(|| empty_tree(context.format));
 

@@ -115,6 +115,18 @@ impl ObjectReader {
         self.required_object(id).await
     }
 
+    /// Looks up objects, and omits those that are missing or unreadable.
+    pub(super) async fn existing(&mut self, ids: &[String]) -> Result<Vec<Object>, QueryError> {
+        let mut found = Vec::new();
+        for batch in ids.chunks(PIPELINE_DEPTH) {
+            self.request_info(batch).await?;
+            for _ in batch {
+                found.extend(self.next_object().await?);
+            }
+        }
+        Ok(found)
+    }
+
     /// Returns the sizes of objects that must exist.
     pub(super) async fn sizes(&mut self, ids: &[String]) -> Result<Vec<ByteSize>, QueryError> {
         let mut sizes = Vec::with_capacity(ids.len());

@@ -142,6 +142,22 @@ async fn expand(
     commits.pop().filter(|_| commits.is_empty()).ok_or(NOT_FOUND)
 }
 
+/// Returns those of `ids` that are commits which a visible ref reaches.
+pub(super) async fn reachable(
+    context: QueryContext<'_>,
+    mut reader: ObjectReader,
+    ids: &[String],
+) -> Result<Vec<String>, QueryError> {
+    let ids: Vec<_> = ids.iter().filter(|id| context.is_id(id)).cloned().collect();
+    let mut commits = reader.existing(&ids).await?;
+    reader.finish().await?;
+    commits.retain(|object| object.kind == Kind::Commit);
+    if !commits.is_empty() {
+        retain_reachable(context, &mut commits).await?;
+    }
+    Ok(commits.into_iter().map(|commit| commit.id).collect())
+}
+
 async fn retain_reachable(
     context: QueryContext<'_>,
     commits: &mut Vec<Object>,

@@ -38,11 +38,12 @@ impl Scratch {
         contents: Contents,
     ) -> Result<Self, QueryError> {
         let staging = context.store.layout.staging();
-        let repository = context.repository.to_owned();
+        let objects =
+            context.object_directory.map_or_else(|| context.repository.join("objects"), Into::into);
         let format = context.format;
         let create = move || {
             let scratch = Self(files::create(&staging)?);
-            files::fill(&scratch.0, &contents, &repository, format).map(|()| scratch)
+            files::fill(&scratch.0, &contents, &objects, format).map(|()| scratch)
         };
         let created = blocking::run(create).await.unwrap_or_else(|error| Err(error.into()));
         created.map_err(|error| match error.kind() {

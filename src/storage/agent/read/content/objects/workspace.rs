@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use trued_git::GitCommand;
 use trued_model::ByteSize;
 use trued_model::wire::RpcError;
-use trued_model::wire::content::{Commit, NewCommit, NewObjects};
+use trued_model::wire::content::{Commit, GitBytes, NewCommit};
 use trued_model::wire::read::FailureKind;
 
 use super::budget::Budget;
@@ -81,8 +81,8 @@ impl<'a> Workspace<'a> {
         Ok(git)
     }
 
-    pub(super) async fn add(&self, objects: &NewObjects) -> Result<(), QueryError> {
-        self.feed("index-pack --stdin --threads=1", &objects.pack.0).await?.finish().await
+    pub(super) async fn add(&self, pack: &GitBytes) -> Result<(), QueryError> {
+        self.feed("index-pack --stdin --fix-thin --threads=1", &pack.0).await?.finish().await
     }
 
     /// Fills the index with a tree or a commit.
@@ -95,7 +95,7 @@ impl<'a> Workspace<'a> {
         read_id(self.start("write-tree", &[])?).await
     }
 
-    /// Writes a commit, and packs what its parents do not reach.
+    /// Writes a commit, and packs what the replica may lack of it.
     pub(super) async fn commit(
         &self,
         budget: &mut Budget,
@@ -106,7 +106,9 @@ impl<'a> Workspace<'a> {
         // The push checks the commit, with the fleet's severities.
         let options = "hash-object -t commit -w --literally --stdin";
         let id = read_id(self.feed(options, &commit.encode(&tree, &parents)).await?).await?;
-        let pack = self.pack(budget, &id, &parents).await?;
+        // In a query with a pack, only the first parent is sure to be the replica's own.
+        let stored = if self.replica.object_directory.is_some() { 1 } else { parents.len() };
+        let pack = self.pack(budget, &id, &parents[..stored.min(parents.len())]).await?;
         let commit = commit.clone().into_commit(id, tree, parents);
         budget.add(&commit)?;
         Ok((Box::new(commit), pack))

@@ -102,6 +102,7 @@ impl PutFile {
         Ok(CommitRequest {
             branch: self.branch.map(inputs::branch).transpose()?,
             expected_head: self.expected_head,
+            start_point: None,
             commit: signer.commit(self.message, self.author, self.committer)?,
             changes: CommitChanges::Files(vec![edit]),
         })
@@ -130,6 +131,7 @@ impl DeleteFile {
         Ok(CommitRequest {
             branch: self.branch.map(inputs::branch).transpose()?,
             expected_head: self.expected_head,
+            start_point: None,
             commit: signer.commit(self.message, self.author, self.committer)?,
             changes: CommitChanges::Files(vec![FileEdit {
                 path,
@@ -144,7 +146,7 @@ impl DeleteFile {
 pub(crate) struct MergeBranch {
     /// The branch that receives the merge commit.
     base: String,
-    /// The revision to merge.
+    /// The revision to merge, which may be `OWNER:BRANCH` in a fork or a parent.
     head: String,
     /// The default is `merge`.
     merge_method: Option<MergeMethod>,
@@ -167,8 +169,15 @@ impl MergeBranch {
     ) -> Result<(MergeRequest, NewCommit), ContentError> {
         let Self { base, head, .. } = self;
         let method = self.merge_method.unwrap_or_default();
+        let describes_commit =
+            self.commit_message.is_some() || self.author.is_some() || self.committer.is_some();
+        if method == MergeMethod::FastForward && describes_commit {
+            return Err(invalid(
+                "a fast-forward makes no commit, so it takes no message or author",
+            ));
+        }
         let message = self.commit_message.unwrap_or_else(|| match method {
-            MergeMethod::Merge => format!("Merge {head} into {base}"),
+            MergeMethod::Merge | MergeMethod::FastForward => format!("Merge {head} into {base}"),
             MergeMethod::Squash => format!("Squash {head} into {base}"),
         });
         let request = MergeRequest {
@@ -186,6 +195,8 @@ impl MergeBranch {
 pub(crate) struct CommitFiles {
     /// The default is the repository's default branch.
     branch: Option<String>,
+    /// Creates `branch`, which must not exist, from this revision.
+    start_point: Option<String>,
     message: String,
     /// Fails with 409 unless the branch is at this commit.
     expected_head: Option<String>,
@@ -209,6 +220,7 @@ impl CommitFiles {
         Ok(CommitRequest {
             branch: self.branch.map(inputs::branch).transpose()?,
             expected_head: self.expected_head,
+            start_point: self.start_point.map(|name| GitBytes(name.into_bytes())),
             commit: signer.commit(self.message, self.author, self.committer)?,
             changes,
         })

@@ -38,6 +38,23 @@ pub(super) struct Batch {
     pub(super) text: Vec<u8>,
     /// Whether paths start with a directory to strip, such as `a/`.
     pub(super) has_prefix: bool,
+    pub(super) totals: Totals,
+}
+
+/// How much a patch changes. Binary files have no lines.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Totals {
+    pub(super) files: usize,
+    pub(super) added: usize,
+    pub(super) removed: usize,
+}
+
+impl Totals {
+    pub(super) const fn add_file(&mut self, added: usize, removed: usize) {
+        self.files += 1;
+        self.added += added;
+        self.removed += removed;
+    }
 }
 
 /// Returns the batches to apply in order, or a message that names the line in doubt.
@@ -118,8 +135,10 @@ impl<'a> Batches<'a> {
         let last = self.all.last_mut().filter(|last| last.has_prefix == has_prefix);
         if let Some(last) = last.filter(|_| self.is_open && !needs_result) {
             last.text.extend(&file.text);
+            last.totals.add_file(file.added, file.removed);
         } else {
-            self.all.push(Batch { text: file.text.clone(), has_prefix });
+            let totals = Totals { files: 1, added: file.added, removed: file.removed };
+            self.all.push(Batch { text: file.text.clone(), has_prefix, totals });
             self.is_open = true;
             self.changed.clear();
             self.targets.clear();
@@ -132,6 +151,8 @@ impl<'a> Batches<'a> {
 struct FileChange<'a> {
     headers: Vec<&'a [u8]>,
     text: Vec<u8>,
+    added: usize,
+    removed: usize,
 }
 
 impl<'a> FileChange<'a> {
@@ -235,7 +256,7 @@ impl<'a> Reader<'a> {
         }
         headers.extend(self.take_if(|line| line.starts_with(b"--- ")));
         headers.extend(self.take_if(|line| line.starts_with(b"+++ ")));
-        let mut file = FileChange { text: headers.concat(), headers };
+        let mut file = FileChange { text: headers.concat(), headers, added: 0, removed: 0 };
         let header_len = file.text.len();
         // The last path or mode may have been cut off.
         let is_whole = file.text.ends_with(b"\n");
@@ -249,7 +270,7 @@ impl<'a> Reader<'a> {
         let creates =
             file.header("--- ") == Some(b"/dev/null") || file.header("new file ").is_some();
         while self.peek().is_some_and(|line| line.starts_with(b"@@")) {
-            self.hunk(creates, &mut file.text)?;
+            self.hunk(creates, &mut file)?;
         }
         if !is_whole || (file.text.len() == header_len && !file.needs_no_hunk()) {
             return Err(start.doubt("starts a change that has no hunk, and may be cut off"));
@@ -273,7 +294,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    fn hunk(&mut self, creates: bool, text: &mut Vec<u8>) -> Result<(), String> {
+    fn hunk(&mut self, creates: bool, file: &mut FileChange<'a>) -> Result<(), String> {
         let start = *self;
         let header = self.peek().unwrap_or_default();
         let [old, new] = parse_ranges(header)
@@ -311,7 +332,9 @@ impl<'a> Reader<'a> {
         }
         let old_start = if creates { 0 } else { old.start };
         let header = format!("@@ -{old_start},{} +{},{} @@\n", body.old, new.start, body.new);
-        text.extend(header.bytes().chain(body.text));
+        file.added += body.new - body.context;
+        file.removed += body.old - body.context;
+        file.text.extend(header.bytes().chain(body.text));
         Ok(())
     }
 }

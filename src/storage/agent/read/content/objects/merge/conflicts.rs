@@ -174,7 +174,7 @@ pub(super) async fn resolve(
     resolution: &Resolution,
 ) -> Result<String, Stop> {
     let context = workspace.context();
-    workspace.add(&resolution.objects).await?;
+    workspace.add(&resolution.objects.pack).await?;
     workspace.read_tree(merged).await?;
     let mut reader = ObjectReader::new(context);
     let paths = || resolution.files.iter().map(|file| &file.path);

@@ -18,10 +18,10 @@ pub(super) fn create(staging: &Path) -> io::Result<PathBuf> {
 pub(super) fn fill(
     directory: &Path,
     contents: &Contents,
-    repository: &Path,
+    objects: &Path,
     format: ObjectFormat,
 ) -> io::Result<()> {
-    let objects = std::path::absolute(repository.join("objects"))?;
+    let objects = std::path::absolute(objects)?;
     match contents {
         Contents::WorkTree(files) => check_out(&directory.join(WORK_TREE), files),
         Contents::Workspace(files) => {

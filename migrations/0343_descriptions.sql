@@ -1,0 +1,2 @@
+-- Set through the content API.
+ALTER TABLE repositories ADD COLUMN description TEXT;
