@@ -137,6 +137,24 @@ pub(crate) async fn answer(
     }
 }
 
+/// The workspace ends with the query, so no data that follows the answer may come from git.
+async fn with_packs(
+    context: QueryContext<'_>,
+    budget: &mut Budget,
+    mut query: &ObjectQuery<Resolved>,
+) -> Result<Answered, Stop> {
+    let workspace = Workspace::create(context, Vec::new()).await?;
+    let work = async {
+        // A call of `dispatch` for each pack would overflow the stack.
+        while let ObjectQuery::WithPack { pack, query: inner } = query {
+            workspace.add(pack).await?;
+            query = inner;
+        }
+        Box::pin(dispatch(workspace.context(), budget, query)).await
+    };
+    workspace.limit(work).await
+}
+
 async fn dispatch(
     context: QueryContext<'_>,
     budget: &mut Budget,
@@ -149,20 +167,7 @@ async fn dispatch(
     let replica = context;
     let context = QueryContext { git: &git, ..context };
     match query {
-        // The workspace ends with the query, so no data that follows the answer may come from git.
-        ObjectQuery::WithPack { .. } => {
-            let workspace = Workspace::create(replica, Vec::new()).await?;
-            let work = async {
-                // A call for each pack would overflow the stack.
-                let mut query = query;
-                while let ObjectQuery::WithPack { pack, query: inner } = query {
-                    workspace.add(pack).await?;
-                    query = inner;
-                }
-                Box::pin(dispatch(workspace.context(), budget, query)).await
-            };
-            workspace.limit(work).await
-        }
+        ObjectQuery::WithPack { .. } => Box::pin(with_packs(replica, budget, query)).await,
         ObjectQuery::Reachable { commits } => {
             Ok(Answer::Commits(revisions::reachable(context, reader, commits).await?).into())
         }
