@@ -158,8 +158,8 @@ def writes(call, git):
     edit = {"message": "edit", "content": encode(b"new\n")}
     call(201, route, path=ODD, data={**edit, "author": {"name": "Zoë", "email": "zoe"}})
     call(422, route, path=ODD, data=edit)
-    for path in ["empty", "link"]:
-        call(200, route, path=path, data={**edit, "sha": git("rev-parse", f"main:{path}")})
+    for status, path in [(200, "empty"), (422, "link")]:
+        call(status, route, path=path, data={**edit, "sha": git("rev-parse", f"main:{path}")})
     call(409, route, path="empty", data={**edit, "sha": ABSENT})
     for status, sha in [(409, ABSENT), (200, git("rev-parse", "main:binary"))]:
         call(status, "DELETE /…/contents/{path}", path="binary", data={"message": "rm", "sha": sha})
