@@ -351,7 +351,8 @@ async fn drop_indexes(tx: &mut BulkTransaction) -> Result<Vec<String>> {
                      set_config('maintenance_work_mem', '1GB', true)",
             r"/* synthetic_fleet::truncate, postgres */
               TRUNCATE pushes, replicas, repositories, repository_labels, mirrors, due_records,
-                       mirror_credentials, mirror_holds, prune_requests, pending_prunes, lfs_objects,
+                       mirror_credentials, mirror_holds, forge_readers,
+                       prune_requests, pending_prunes, lfs_objects,
                        pending_worker_prunes, object_expiries, overruled_replicas,
                        lfs_missing_copies",
         ] {

@@ -382,6 +382,23 @@ CREATE VIEW healthy_replicas AS
      AND r.fileserver_id NOT IN (SELECT id FROM fileservers
                                   WHERE health = 'offline' OR empty_since IS NOT NULL);
 
+-- From migrations/0350_forges.sql.
+CREATE VIEW held_mirrors AS
+  SELECT h.repository_id, h.kind, h.reason,
+         h.kind = 'replaced'
+           OR (COALESCE(h.relayed_at, 0) > (SELECT now FROM clock) - 600000
+               AND (h.kind = 'denied'
+                    OR (SELECT m.due_at FROM mirrors m WHERE m.repository_id = h.repository_id)
+                       > (SELECT now FROM clock))) AS awaits_admin
+    FROM mirror_holds h
+   WHERE h.kind <> 'rule'
+     AND (h.kind = 'gone'
+          OR NOT EXISTS (SELECT 1
+                           FROM mirror_holds other
+                          WHERE other.repository_id = h.repository_id
+                            AND (other.kind = 'gone'
+                                 OR (other.kind = 'replaced' AND h.kind = 'denied'))));
+
 -- From migrations/0100_baseline/views.sql.
 -- The rows of repository_redundancy that are not healthy, found through indexes. A single-fault
 -- candidate keeps its write quorum, so its rows are not read: it is degraded if it has no spare

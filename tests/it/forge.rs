@@ -52,6 +52,49 @@ fn reader_of_a_recreated_upstream_gets_no_old_refs_while_nothing_pulls() {
 
 #[test]
 #[ignore = "runs with --full"]
+fn first_fetch_after_an_outage_of_the_forge_is_fresh() {
+    run("parity", "fresh_after_an_outage");
+}
+
+#[test]
+fn grace_outlasts_a_restart_but_no_denial() {
+    run("parity", "grace_outlasts_the_router");
+}
+
+#[test]
+fn wrong_tokens_cannot_get_trued_banned() {
+    run("parity", "nobody_gets_trued_banned");
+}
+
+#[test]
+fn forge_answers_what_its_mirror_cannot() {
+    run("parity", "relays_what_the_mirror_lacks");
+}
+
+#[test]
+#[ignore = "runs with --full"]
+fn project_with_more_submodules_than_the_quota_is_served() {
+    run("parity", "many_submodules");
+}
+
+#[test]
+#[ignore = "runs with --full"]
+fn mirrors_follow_spellings_renames_and_deletions() {
+    run("parity", "names_follow_the_forge");
+}
+
+#[test]
+fn prefix_moves_and_becomes_writable() {
+    run("parity", "prefix_moves_and_becomes_writable");
+}
+
+#[test]
+fn webhooks_work_as_forges_send_them() {
+    run("parity", "webhooks");
+}
+
+#[test]
+#[ignore = "runs with --full"]
 fn fetch_right_after_a_push_to_the_forge_sees_it() {
     if require_openssh() && crate::lfs::require_git_lfs() {
         run("steps", "every_protocol_is_fresh");
@@ -89,6 +132,17 @@ fn guide_puts_trued_in_front_of_gitea() {
         return skip("gitea is not installed");
     }
     run("gitea", "guide");
+}
+
+#[test]
+#[ignore = "runs with --full"]
+fn reads_through_trued_equal_those_at_gitea() {
+    if Command::new("gitea").arg("--version").output().is_err() {
+        return skip("gitea is not installed");
+    }
+    if crate::lfs::require_git_lfs() {
+        run("comparison", "compare");
+    }
 }
 
 #[tokio::test]

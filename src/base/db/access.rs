@@ -6,6 +6,8 @@ pub mod component_status;
 pub mod components;
 pub mod credentials;
 pub mod dashboards_role;
+pub mod forge_readers;
+pub mod forge_refusals;
 pub mod goals_role;
 pub mod recovery_key;
 pub mod revocations;

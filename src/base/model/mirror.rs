@@ -24,8 +24,19 @@ crate::keyword_enum!(
         Replaced = "replaced",
         /// The upstream refuses the pulls, so nothing shows whether it is the same repository.
         Denied = "denied",
+        /// Below a prefix, the upstream lacks the repository. Nobody needs to act on a deletion.
+        Gone = "gone",
     }
 );
+
+/// Tells a client that has pushed to a mirror how to push to its upstream.
+pub fn push_refusal(url: &str) -> String {
+    let key = format!("url.{url}.pushInsteadOf").replace('\'', r"'\''");
+    format!(
+        "this repository is a read-only mirror: push to {url}, by running: \
+         git config '{key}' \"$(git config remote.origin.url)\""
+    )
+}
 
 /// Credentials for a mirror's upstream. The API accepts them but never returns them.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]

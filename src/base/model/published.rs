@@ -64,6 +64,7 @@ pub const PUBLISHED: &[Relation] = &[
         "Repositories that are not healthy, and the risk",
     ),
     stable("leftover_copies", NAMED_REPLICA, "Copies on the disks that are not replicas"),
+    stable("held_mirrors", REPOSITORY, "Mirrors that the tokens of their upstream cannot read"),
     stable("lfs_details", REPOSITORY, "LFS objects with their state"),
     stable("lfs_gaps", REPLICA, "Copies of LFS objects that replicas lack"),
     stable("lfs_sizes", REPOSITORY, "Space that LFS objects take in each replica"),
@@ -153,13 +154,15 @@ pub const PUBLISHED: &[Relation] = &[
 ];
 
 /// Tables that only trued reads, such as keys, passwords and migration metadata.
-pub const PRIVATE: [&str; 26] = [
+pub const PRIVATE: [&str; 28] = [
     "_sqlx_migrations",
     "bases",
     "components",
     "definition_texts",
     "due_records",
     "fleet",
+    "forge_readers",
+    "forge_refusals",
     "former_names",
     "goals_role",
     "leases",

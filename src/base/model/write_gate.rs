@@ -139,9 +139,7 @@ pub fn check(write: impl Write, actor: Actor, conditions: &Conditions) -> Result
         && actor == Actor::Client
         && matches!(write, Update | Override | Grow)
     {
-        return Err(Refusal::forbidden(format!(
-            "this repository is a read-only mirror: push to {url}"
-        )));
+        return Err(Refusal::forbidden(crate::mirror::push_refusal(url)));
     }
     if conditions.hold == Some(RecoveryHold::Policy) && write != Adopt {
         return Err(Refusal::new(RefusalKind::Held(HoldCause::UnknownPolicy), READ_ONLY_MESSAGE));

@@ -49,7 +49,8 @@ operations! {
         response: ChangeResponse,
     }
 
-    /// For a forge's webhook: the body is ignored, and the stored token needs only the least role.
+    /// Also takes a forge's webhook, which may be signed with the mirror's `webhook_secret` instead
+    /// of having a token. For a prefix, its body names the repository.
     SyncMirror(name: String) {
         id: "mirrors_sync",
         summary: "Pull a mirror now",
@@ -117,6 +118,9 @@ mutation! {
     /// Request to change a mirror. Omitted settings are kept.
     #[derive(Default)]
     pub struct SetMirrorRequest {
+        /// New URL of the upstream. On another server, it needs `credentials` again.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub url: Option<String>,
         /// Patterns of the refs to mirror.
         #[serde(default)]
         pub refs: Vec<String>,
@@ -143,7 +147,11 @@ mutation! {
 
 mutation! {
     /// Request to stop mirroring and make the repository writable.
-    pub struct RemoveMirrorRequest {}
+    pub struct RemoveMirrorRequest {
+        /// For a prefix, also stop all its mirrors, so that they accept pushes.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        pub writable: bool,
+    }
 }
 
 /// A page of mirrors.
@@ -188,4 +196,7 @@ pub struct MirrorDetails {
     pub error: Option<String>,
     /// Describes LFS objects that could not be copied; null if there are none.
     pub lfs_warning: Option<String>,
+    /// The secret of a forge's webhook, with which it can only request pulls. Lists omit it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub webhook_secret: Option<String>,
 }

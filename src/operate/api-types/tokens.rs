@@ -73,7 +73,7 @@ mutation! {
         /// Git: patterns of the repositories that the token may read and push to.
         #[serde(default)]
         pub write: Vec<String>,
-        /// Git: patterns of the repositories that the token may also create, rename, delete and purge.
+        /// Git: patterns of the repositories that it may also create, rename, delete and purge.
         #[serde(default)]
         pub admin: Vec<String>,
         /// Join: existing fileserver whose key the token replaces, instead of admitting a new

@@ -22,6 +22,7 @@ pub mod csrf;
 pub(crate) mod input;
 pub mod session;
 mod single_sign_on;
+mod webhook;
 
 use super::assets;
 use super::error::{ApiError, accepts_html};
@@ -108,6 +109,13 @@ pub async fn authenticate(State(api): State<ApiState>, request: Request, next: N
 
     let address = request.extensions().get::<ClientAddress>();
     let address = address.map_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED), |address| address.0);
+    if let Some(name) = webhook::mirror_name(&request) {
+        let has_token = request.headers().contains_key(header::AUTHORIZATION);
+        if has_token && let Err(problem) = identify(&api, request.headers(), address, false).await {
+            return problem.into_response();
+        }
+        return webhook::receive(&api, name, has_token, request).await.into_response();
+    }
     let identified = identify(&api, request.headers(), address, is_local(&request)).await;
     let (operator, auth_method) = match identified {
         Ok(Some(identity)) => identity,

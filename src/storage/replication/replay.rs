@@ -77,7 +77,7 @@ impl ReplayableBody {
     }
 
     /// Returns the buffered blocks. Those of a streamed body are gone once it has been sent.
-    pub(crate) fn buffered(&self) -> &[Bytes] {
+    pub fn buffered(&self) -> &[Bytes] {
         self.buffered.as_slice()
     }
 

@@ -9,12 +9,11 @@ mod revocations;
 mod signed;
 pub mod ssh;
 pub(crate) mod tokens;
-mod upstreams;
 
 use crate::target::GitRequestTarget;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use forge::ForgeAuthorizer;
+use forge::{ForgeAuthorizer, UpstreamGrant};
 use serde::{Deserialize, Serialize};
 use ssh::SshTrust;
 use std::net::IpAddr;
@@ -139,19 +138,21 @@ pub struct Allowance {
     pub refs: Option<Vec<String>>,
     /// `None` for other credentials than a signed token.
     pub signed: Option<Box<SignedReference>>,
-    /// Whether it rests on access to whichever repository has the upstream's name now.
-    pub is_by_upstream: bool,
+    /// Set if it rests on access to whichever repository has the upstream's name now.
+    pub upstream: Option<Box<UpstreamGrant>>,
 }
 
 impl From<&str> for Allowance {
     fn from(user: &str) -> Self {
-        Self { user: user.to_owned(), refs: None, signed: None, is_by_upstream: false }
+        Self { user: user.to_owned(), refs: None, signed: None, upstream: None }
     }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum AuthDecision {
     Allowed(Allowance),
+    /// The client may read the upstream, but not the mirror, which may hold another repository.
+    UpstreamOnly(Allowance),
     /// Denied. The repository is reported as not found.
     Hidden,
     /// The client may read, but lacks the requested access.
@@ -208,9 +209,13 @@ impl Authorizer {
         Self { tokens: Some(tokens.with_local_token(self.local_token)), ..self }
     }
 
-    /// Lets a forge's own advertisement decide about the mirrors in the database.
-    pub(crate) fn with_mirrors(self, db: &trued_db::Database) -> Self {
-        Self { forge: self.forge.map(|forge| forge.with_mirrors(db)), ..self }
+    /// Gives the external authorizer the mirrors, and the readers that it has allowed.
+    pub(crate) fn with_database(self, db: &trued_db::Database) -> Self {
+        Self { forge: self.forge.map(|forge| forge.with_database(db)), ..self }
+    }
+
+    pub(crate) const fn forge(&self) -> Option<&ForgeAuthorizer> {
+        self.forge.as_ref()
     }
 
     /// Whether a read with these credentials may cost the upstream of a mirror a request.
@@ -272,7 +277,7 @@ impl Authorizer {
         match &self.forge {
             // Git tokens are never disclosed to the forge.
             Some(forge) if secret.is_none() => {
-                self.authorize_by_forge(forge, access, target, credentials).await
+                self.authorize_by_forge(forge, access, target, credentials, address).await
             }
             // A token could grant access, and Git sends one only after a challenge.
             _ => AuthDecision::Unauthenticated,
@@ -422,11 +427,14 @@ impl Authorizer {
         access: Access,
         target: AuthTarget<'_>,
         credentials: Option<&ClientCredentials>,
+        address: IpAddr,
     ) -> AuthDecision {
         // A forge that ignores the access level must not let its readers delete repositories.
         let decision = match access {
             Access::Admin => AuthDecision::Hidden,
-            Access::Read | Access::Write => forge.authorize(access, target, credentials).await,
+            Access::Read | Access::Write => {
+                forge.authorize(access, target, credentials, address).await
+            }
         };
         // Git sends credentials only after a challenge.
         if decision == AuthDecision::Hidden && credentials.is_none() {
@@ -440,8 +448,8 @@ impl Authorizer {
         if self.allows_anonymous(Access::Read) {
             return AuthDecision::ReadOnly;
         }
-        match forge.authorize(Access::Read, target, credentials).await {
-            AuthDecision::Allowed(_) => AuthDecision::ReadOnly,
+        match forge.authorize(Access::Read, target, credentials, address).await {
+            AuthDecision::Allowed(_) | AuthDecision::UpstreamOnly(_) => AuthDecision::ReadOnly,
             // Never report not found unless the forge denied the read.
             AuthDecision::Unavailable => AuthDecision::Unavailable,
             AuthDecision::Unauthenticated if access == Access::Admin => {

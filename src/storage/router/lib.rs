@@ -18,6 +18,7 @@ pub mod service;
 mod settings;
 pub mod ssh;
 pub mod target;
+mod turns;
 pub mod web_origin;
 
 pub use settings::{LfsSettings, RouteCacheSettings, RouterSettings, SshSettings};
@@ -110,7 +111,7 @@ impl Router {
         )
         .with_leases(self.lease_store);
         let authorizer =
-            Arc::new(self.authorizer.with_tokens(credentials).with_mirrors(&self.database));
+            Arc::new(self.authorizer.with_tokens(credentials).with_database(&self.database));
         let rejections = Arc::new(RejectionCounter {
             reads: Arc::clone(&metrics),
             pushes: self.push_coordinator.metrics.clone(),

@@ -23,6 +23,8 @@ trued_runtime::metrics! {
             "Reads served by another replica after the first one failed",
         )]
         failovers: Counter,
+        #[metric("router_read_relays", "Requests for a mirror that its upstream has answered")]
+        relays: Counter,
         #[metric("router_read_bytes", "Bytes sent to clients for reads")]
         bytes: Counter,
         #[metric(
@@ -69,6 +71,10 @@ impl RouterMetrics {
 
     pub fn count_failover(&self) {
         self.series.failovers.inc();
+    }
+
+    pub fn count_relay(&self) {
+        self.series.relays.inc();
     }
 
     pub fn count_bytes_sent(&self, count: usize) {

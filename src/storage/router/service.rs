@@ -21,6 +21,7 @@ mod push;
 mod read;
 mod recheck;
 mod ref_locks;
+mod relay;
 mod request;
 mod response;
 mod run_queue;

@@ -15,6 +15,7 @@ mod url;
 
 pub use credentials::Credentials;
 pub use settings::OutboundSettings;
+pub use throttle::Throttled;
 pub use url::{UpstreamUrl, UrlError};
 
 use std::collections::BTreeMap;
@@ -82,8 +83,20 @@ pub struct RemoteRefs {
 
 /// The upstream has answered, and lacks the repository or denies access to it.
 #[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-pub struct Denied(String);
+#[error("{reason}")]
+pub struct Denied {
+    reason: String,
+    /// Whether it has accepted the credentials, and has no such repository for them.
+    pub is_gone: bool,
+    /// Whether it has rejected the credentials themselves.
+    pub is_failed_login: bool,
+}
+
+impl Denied {
+    const fn new(reason: String) -> Self {
+        Self { reason, is_gone: false, is_failed_login: false }
+    }
+}
 
 /// Whether `ssh` itself reports that it has not reached the server. Servers word a denial in many
 /// ways, so every other failure counts as one.
@@ -167,14 +180,20 @@ impl Upstream {
         Ok(upstream)
     }
 
+    /// Returns the URL after redirects.
+    pub const fn url(&self) -> &UpstreamUrl {
+        &self.url
+    }
+
     /// Lists the upstream's refs and HEAD. Over SSH, this is the first call to return [`Denied`].
     pub async fn list_refs(&self) -> anyhow::Result<RemoteRefs> {
         let command = self.command(None, &["ls-remote", "--symref", "--", self.url.as_str()]);
         let output = command.run(b"", MAX_LISTING, QUERY_TIMEOUT, &self.options.cancel).await?;
         let has_answered =
             matches!(self.url.location, Location::Ssh(_)) && !is_ssh_outage(&output.stderr);
-        self.check_output(&output)
-            .map_err(|error| if has_answered { Denied(error.to_string()).into() } else { error })?;
+        self.check_output(&output).map_err(|error| {
+            if has_answered { Denied::new(error.to_string()).into() } else { error }
+        })?;
         let mut listing = RemoteRefs::parse(&output.stdout);
         if listing.format.is_none() {
             listing.format = self.advertised_format().await?;
@@ -379,7 +398,7 @@ impl Upstream {
             if let Some(target) = redirect_target(&response) {
                 ensure!(
                     is_same_server(&url, &target),
-                    Denied(format!(
+                    Denied::new(format!(
                         "the upstream redirects to another host or port ({}); if you trust it, \
                          use its URL",
                         self.redact(&target.origin().ascii_serialization())
@@ -389,19 +408,29 @@ impl Upstream {
                 let path = target.path().trim_start_matches('/').to_ascii_lowercase();
                 ensure!(
                     path.starts_with(&directory.to_ascii_lowercase()),
-                    Denied(format!("the upstream redirects away from {directory}"))
+                    Denied {
+                        reason: format!("the upstream redirects away from {directory}"),
+                        is_gone: true,
+                        is_failed_login: false,
+                    }
                 );
                 url = target;
                 continue;
             }
 
+            Throttled::check(response.status(), response.headers(), trued_runtime::clock::now())?;
             match response.status() {
                 StatusCode::OK => {}
                 status @ (StatusCode::UNAUTHORIZED
                 | StatusCode::FORBIDDEN
                 | StatusCode::NOT_FOUND) => {
                     let hint = "check the URL and the credentials";
-                    bail!(Denied(format!("the upstream returned {status}; {hint}")))
+                    let reason = format!("the upstream returned {status}; {hint}");
+                    bail!(Denied {
+                        reason,
+                        is_gone: status == StatusCode::NOT_FOUND,
+                        is_failed_login: status == StatusCode::UNAUTHORIZED
+                    })
                 }
                 status => bail!("the upstream returned {status}"),
             }
@@ -409,7 +438,7 @@ impl Upstream {
             url.set_query(None);
             let base = url.as_str().strip_suffix("/info/refs");
             let base = base.ok_or_else(|| {
-                Denied("the upstream redirects to a page that is not a repository".to_owned())
+                Denied::new("the upstream redirects to a page that is not a repository".to_owned())
             })?;
             return Ok(base.parse()?);
         }

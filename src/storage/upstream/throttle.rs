@@ -1,4 +1,4 @@
-//! Waits when an LFS server limits the rate of requests.
+//! Waits when an upstream limits the rate of requests.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -17,10 +17,10 @@ const MAX_WAITS: u32 = 10;
 
 /// A response that asks the client to repeat its request later.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the upstream's LFS server returned {status}")]
-pub(crate) struct Throttled {
+#[error("the upstream returned {status}")]
+pub struct Throttled {
     status: StatusCode,
-    retry_after: Option<Duration>,
+    pub retry_after: Option<Duration>,
 }
 
 impl Throttled {

@@ -54,11 +54,15 @@ def url(name, token=None):
     return f"http://{f'ci:{token}@' if token else ''}{ROUTER}/{name}.git"
 
 
-def request(path, token=None, body=None):
+def request(path, token=None, body=None, header=None):
     """Returns the status, the headers and the text of the router's response."""
-    headers = {"Authorization": "Basic " + base64.b64encode(f"ci:{token}".encode()).decode()}
+    headers = {"Authorization": header or "Basic " + base64.b64encode(f"ci:{token}".encode()).decode()}
     data = json.dumps(body).encode() if body else None
-    sent = urllib.request.Request(f"http://{ROUTER}/{path}", data, headers if token else {})
+    return send(f"http://{ROUTER}/{path}", data, headers if token or header else {})
+
+
+def send(address, data, headers, method=None):
+    sent = urllib.request.Request(address, data, headers, method=method)
     try:
         response = urllib.request.urlopen(sent, timeout=TIMEOUT)
     except urllib.error.HTTPError as error:
@@ -66,8 +70,8 @@ def request(path, token=None, body=None):
     return response.status, response.headers, response.read().decode(errors="replace")
 
 
-def advertise(name, token=None):
-    return request(f"{name}.git/info/refs?service=git-upload-pack", token)
+def advertise(name, token=None, header=None):
+    return request(f"{name}.git/info/refs?service=git-upload-pack", token, header=header)
 
 
 class Fleet:

@@ -13,14 +13,14 @@ from fleet import API, ROUTER, SPARE, TIMEOUT, advertise, git, run, same, wait_u
 GUIDE = pathlib.Path(__file__).parents[3] / "docs/how-to/put-trued-in-front-of-a-forge.md"
 
 
-def start():
-    """Returns Gitea's process, and a token that reads the private repository acme/app."""
+def start(users):
+    """Returns Gitea's process, and a token of each user."""
     home = pathlib.Path("gitea").absolute()
     home.mkdir()
     (home / "app.ini").write_text(
         f"I_AM_BEING_UNSAFE_RUNNING_AS_ROOT = true\nWORK_PATH = {home}\n"
         f"[server]\nHTTP_ADDR = 127.0.0.1\nHTTP_PORT = {SPARE.split(':')[1]}\n"
-        f"ROOT_URL = http://{SPARE}/\nDISABLE_SSH = true\nOFFLINE_MODE = true\n"
+        f"ROOT_URL = http://{SPARE}/\nDISABLE_SSH = true\nOFFLINE_MODE = true\nLFS_START_SERVER = true\n"
         "[database]\nDB_TYPE = sqlite3\n[security]\nINSTALL_LOCK = true\n"
         "[repository]\nENABLE_PUSH_CREATE_USER = true\n[log]\nLEVEL = Warn\n"
     )
@@ -28,10 +28,12 @@ def start():
     # Gitea writes its own Git configuration.
     environment = {"PATH": os.environ["PATH"], "HOME": str(home)}
     run(*gitea, "migrate", env=environment)
-    run(*gitea, "admin", "user", "create", "--username", "acme", "--password", "a long password",
-        "--email", "acme@example.org", "--must-change-password=false", env=environment)
-    token = run(*gitea, "admin", "user", "generate-access-token", "--username", "acme", "--raw",
-                "--scopes", "write:repository", env=environment).stdout.split()[-1]
+    tokens = {}
+    for user in users:
+        run(*gitea, "admin", "user", "create", "--username", user, "--password", "a long password",
+            "--email", f"{user}@example.org", "--must-change-password=false", env=environment)
+        tokens[user] = run(*gitea, "admin", "user", "generate-access-token", "--username", user, "--raw",
+                           "--scopes", "write:repository,write:user", env=environment).stdout.split()[-1]
     process = subprocess.Popen([*gitea, "web"], env=environment, stdout=subprocess.DEVNULL,
                                stderr=subprocess.DEVNULL)
 
@@ -42,11 +44,12 @@ def start():
             return None
 
     wait_until("Gitea is up", is_up)
-    return process, token
+    return process, tokens
 
 
 def guide():
-    forge, token = start()
+    forge, tokens = start(["acme"])
+    token = tokens["acme"]
     git("init", "-q", "-b", "main", "source")
 
     def push():
@@ -70,6 +73,7 @@ def guide():
         run(*script(add))
         run(*script(clone))
         same(git("-C", "app", "rev-parse", "HEAD").stdout, pushed)
+        *others, move, give_up = others
         for block in others:
             run(*script(block))
         for _ in range(10):
@@ -83,6 +87,8 @@ def guide():
         shutil.rmtree("app")
         assert "may be behind" in run(*script(clone)).stderr
         same(git("-C", "app", "rev-parse", "HEAD").stdout, pushed)
+        run(*script(move.replace("https://forge.example.org", f"http://{SPARE}/moved")))
+        run(*script(give_up))
     finally:
         forge.kill()
         fleet.send_signal(signal.SIGINT)

@@ -28,8 +28,14 @@ class Forge(http.server.ThreadingHTTPServer):
         self.deleted_tokens = set()
         # The new name of each repository that was transferred.
         self.moved = {}
-        # `up`, `down` or `login`.
+        # `up`, `down`, `limited` or `login`.
         self.mode = "up"
+        self.limited_tokens = set()
+        self.lfs_status = 200
+        self.ignores_case = False
+        self.failed_logins = 0
+        # After this many, it refuses everyone.
+        self.ban_after = float("inf")
         # Requests hang while this is clear.
         self.answers = threading.Event()
         self.answers.set()
@@ -54,6 +60,10 @@ class Forge(http.server.ThreadingHTTPServer):
         self.git(name, "commit", "-q", "--allow-empty", "-m", str(time.time()), *options)
         return self.git(name, "rev-parse", "HEAD")
 
+    def relays(self):
+        """Only a relay sends a client's credentials with anything but a check of access."""
+        return sum(token != STORED and "info/refs" not in path for token, path in self.requests)
+
     def pulls(self):
         """A pull that finds no change requests two advertisements: one to resolve redirects."""
         return sum(token == STORED and "info/refs" in path for token, path in self.requests) / 2
@@ -76,12 +86,18 @@ class Handler(http.server.BaseHTTPRequestHandler):
     def do_GET(self):
         forge = self.server
         body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
-        basic = self.headers.get("Authorization", "").removeprefix("Basic ")
-        token = base64.b64decode(basic).decode().partition(":")[2] or None
+        scheme, _, token = self.headers.get("Authorization", "").partition(" ")
+        if scheme != "Bearer":
+            token = base64.b64decode(token).decode().partition(":")[2] or None
         forge.requests.append((token, self.path))
         forge.answers.wait()
         path, _, query = self.path.partition("?")
+        path = path.lower() if forge.ignores_case else path
         name, _, rest = path[1:].partition(".git/")
+        if forge.failed_logins >= forge.ban_after:
+            return self.reply(403)
+        if forge.mode == "limited" or token in forge.limited_tokens:
+            return self.reply(429, headers=[("Retry-After", "3600")])
         if forge.mode == "down":
             return self.reply(502)
         if forge.mode == "login":
@@ -89,9 +105,12 @@ class Handler(http.server.BaseHTTPRequestHandler):
         if name in forge.moved:
             return self.reply(301, headers=[("Location", self.path.replace(name, forge.moved[name]))])
         if token in forge.deleted_tokens:
-            token = None
+            forge.failed_logins += 1
+            return self.reply(401)
         if token not in forge.readers.get(name, ()):
             return self.reply(404 if token else 401, headers=[("WWW-Authenticate", "Basic realm=x")])
+        if rest == "info/lfs/objects/batch" and token == STORED and forge.lfs_status != 200:
+            return self.reply(forge.lfs_status)
         if rest == "info/lfs/objects/batch":
             link = {"header": {"Authorization": self.headers.get("Authorization", "")}}
             objects = [{**item, "actions": {"download": {"href": f"{forge.url}/{name}.git/lfs/{item['oid']}", **link}}}

@@ -32,6 +32,17 @@ def notes():
     return "\n".join(shown("status", check=False)["notes"])
 
 
+def assert_relayed(name, token, forge, old):
+    """The client sees what the forge has, and nothing of the commit `old` in the mirror."""
+    listed = lambda address: git("ls-remote", address).stdout
+    same(listed(url(name, token)), listed(forge.root / f"{name}.git"), name)
+    git("init", "-q", "probe")
+    fetched = git("-C", "probe", "fetch", url(name, token), old, check=False)
+    assert fetched.returncode != 0, fetched
+    path = name if "/" in name else f"@/{name}"
+    assert request(f"api/v3/repos/{path}/commits/{old}", token)[0] in (404, 503)
+
+
 def in_parallel(work, items):
     with concurrent.futures.ThreadPoolExecutor(len(items)) as pool:
         return list(pool.map(work, items))
@@ -82,8 +93,7 @@ def forge_decides_who_reads():
     forge = Forge()
     recreated = ["emptied", "replaced", "taken", "headless", "rehashed"]
     names = ["app", "revoked", "rewritten", *recreated]
-    for name in names:
-        forge.create(f"acme/{name}", [STORED, "ann", "bob"])
+    old = {name: forge.create(f"acme/{name}", [STORED, "ann", "bob"]) for name in names}
     forge.create("acme/open")
     forge.create("other/secret", [STORED, "ann"])
     forge.create("local", ["ann"])
@@ -120,20 +130,21 @@ def forge_decides_who_reads():
         forge.create("acme/headless", [STORED, "eve"])
         forge.git("acme/headless", "symbolic-ref", "HEAD", "refs/heads/unborn")
         forge.create("acme/rehashed", [STORED, "eve"], options=["--object-format=sha256"])
-        same({name: status(name, "eve") for name in recreated}, dict.fromkeys(recreated, 404))
+        for name in recreated:
+            assert_relayed(f"acme/{name}", "eve", forge, old[name])
         for name in recreated:
             assert f"mirror acme/{name}: " in notes(), notes()
         same(request("api/v3/repos/acme/replaced/commits", "eve")[0], 404)
 
-        # The stored token follows no transfer or rename.
+        # The stored token follows no transfer, and a token's reach no rename.
         forge.moved.update({"acme/moved": "other/secret", "acme/renamed": "acme/app"})
-        token = trued("token", "create", "ci", "--kind", "git", "--read", "**").stdout.strip()
+        token = trued("token", "create", "ci", "--kind", "git", "--read", "acme/*ed").stdout.strip()
         same([status("moved", token), status("renamed", token)], [404, 404])
         assert (STORED, "/acme/moved.git/info/refs?service=git-upload-pack") in forge.requests
         assert all(path.startswith("/acme/") for _, path in forge.requests)
 
         trued("mirror", "accept", "acme/replaced")
-        wait_until("the new readers may read", lambda: status("replaced", "eve") == 200)
+        wait_until("the new readers may read", lambda: request("api/v3/repos/acme/replaced", "eve")[0] == 200)
         same(tip("acme/replaced", "eve"), unrelated)
 
         # A forced update that keeps some history is no replacement.
@@ -168,20 +179,20 @@ def old_refs_need_an_earlier_read():
         for goal in ["mirrors-fresh", "lookups-finish"]:
             trued("exception", "pause", goal, "--for", "1h", "--reason", "a test")
 
-        download = {"operation": "download", "objects": []}
         # No pull can notice that the names now belong to other repositories.
         for name in limits:
             forge.create(name, [STORED, "ann", "eve"])
-            for status, _, text in [advertise(name, "eve"),
-                                    request(f"api/v3/repos/@/{name}/commits/{old[name]}", "eve"),
-                                    request(f"{name}.git/info/lfs/objects/batch", "eve", download)]:
-                assert status == 503 and "pulls are paused" in text, (name, status, text)
-            same(tip(name, "ann"), old[name])
-        status, _, text = advertise("acme/new", "ann")
+            assert_relayed(name, "eve", forge, old[name])
+            status, _, text = request(f"api/v3/repos/@/{name}/commits/{old[name]}", "eve")
+            assert status == 503 and "pulls are paused" in text, (name, status, text)
+            same(request(f"api/v3/repos/@/{name}/commits/{old[name]}", "ann")[0], 200)
+        same(tip("acme/new", "ann"), forge.git("acme/new", "rev-parse", "HEAD"))
+        status, _, text = request("api/v3/repos/acme/new", "ann")
         assert status == 503 and "lookups are paused" in text, (status, text)
 
         trued("exception", "end", "mirrors-fresh")
-        same([advertise(name, "eve")[0] for name in limits], [404, 404])
+        for name in limits:
+            same(request(f"api/v3/repos/@/{name}/commits/{old[name]}", "eve")[0], 404)
 
 
 def every_protocol_is_fresh():
@@ -328,7 +339,7 @@ def prefix_is_reserved_and_recovered():
         wait_until("new ones appear", lambda: advertise("acme/two", "ann")[0] == 200)
         mirror = shown("mirror", "show", "acme/one")
         same((mirror["max_staleness_ms"], mirror["protected"]), (0, True))
-        same(advertise("acme/replaced", "eve")[0], 404)
+        same(request("api/v3/repos/acme/replaced", "eve")[0], 404)
 
 
 def branch_rules_protect_a_mirror():

@@ -16,6 +16,8 @@ pub enum Secret {
     LfsToken,
     /// Signs positions in lists of repositories.
     ListCursor,
+    /// Keys the digests of the credentials that an external authorizer has allowed.
+    ForgeReader,
 }
 
 impl Secret {
@@ -26,6 +28,7 @@ impl Secret {
             Self::RouteOverride => "route-override",
             Self::LfsToken => "lfs-token",
             Self::ListCursor => "list-cursor",
+            Self::ForgeReader => "forge-reader",
         }
     }
 }

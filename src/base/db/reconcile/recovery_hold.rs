@@ -115,6 +115,7 @@ pub(crate) async fn set(tx: &mut Tx, hold: RecoveryHold) -> Result<()> {
         .bind(hold)
         .scalar()
         .await?;
+    crate::access::forge_readers::clear_in(tx).await?;
     // The approval of an earlier recovery does not count for this one.
     tx.query(
         r"/* recovery_hold::forget_approval */

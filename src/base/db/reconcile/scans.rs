@@ -55,6 +55,11 @@ pub async fn unscanned(db: &Database) -> Result<Vec<UnscannedFileserver>> {
 /// Records that an unscanned fileserver has been compared, by a comparison that began after
 /// [`unscanned`] returned it.
 pub async fn record_compared(db: &Database, id: FileserverId) -> Result<()> {
+    // A lost denial leaves no trace on a disk. SQLite is compared after every crash, which loses
+    // nothing, so there only a recovery clears the readers.
+    if db.engine() != Engine::Sqlite {
+        crate::access::forge_readers::clear(db).await?;
+    }
     record(db, &[id], false).await
 }
 

@@ -50,6 +50,8 @@ pub struct Mirror {
     pub lfs_retries: i64,
     /// When a scheduled pull may scan for them again.
     pub lfs_retry_at: Timestamp,
+    /// The name that the repository has at its upstream, if that is another one.
+    pub renamed_to: Option<String>,
     /// The reason of the storage limit that suspends its pulls.
     pub growth_refusal: Option<String>,
     /// When this row was read, by the database clock.
@@ -75,7 +77,7 @@ pub async fn by_id(db: &Database, id: RepositoryId) -> Result<Option<Mirror>> {
         r"/* mirrors::by_id */
           SELECT m.repository_id, p.name, m.url, m.refs, m.interval_ms, m.due_at, m.generation,
                  m.created_at, m.pulled_at, m.error, m.lfs_warning, m.lfs_retries, m.lfs_retry_at,
-                 m.max_staleness_ms, m.protected, m.accepted, m.requested_at,
+                 m.max_staleness_ms, m.protected, m.accepted, m.requested_at, m.renamed_to,
                  (SELECT string_agg(reason, '; ')
                     FROM mirror_holds
                    WHERE repository_id = m.repository_id) AS holds,
@@ -98,7 +100,7 @@ pub async fn page(db: &Database, after: RepositoryId, limit: i64) -> Result<Vec<
         r"/* mirrors::page */
           SELECT m.repository_id, p.name, m.url, m.refs, m.interval_ms, m.due_at, m.generation,
                  m.created_at, m.pulled_at, m.error, m.lfs_warning, m.lfs_retries, m.lfs_retry_at,
-                 m.max_staleness_ms, m.protected, m.accepted, m.requested_at,
+                 m.max_staleness_ms, m.protected, m.accepted, m.requested_at, m.renamed_to,
                  (SELECT string_agg(reason, '; ')
                     FROM mirror_holds
                    WHERE repository_id = m.repository_id) AS holds,
@@ -145,6 +147,7 @@ pub async fn set(
     records::mark_changed(&mut tx, &[id]).await?;
     let now = tx.now().await?;
     records::mirror_rows::store(&mut tx, id, settings, now).await?;
+    end_backoff(&mut tx, id).await?;
     tx.commit().await
 }
 
@@ -155,8 +158,12 @@ pub async fn request_pull(
     permit: Permit<MirrorWrite>,
     accepts: bool,
 ) -> Result<()> {
-    let id = permit.id();
     let mut tx = Tx::begin(db).await?;
+    make_due(&mut tx, permit.id(), accepts).await?;
+    tx.commit().await
+}
+
+async fn make_due(tx: &mut Tx, id: RepositoryId, accepts: bool) -> Result<()> {
     tx.query(
         r"/* mirrors::request_pull */
           UPDATE mirrors
@@ -171,7 +178,16 @@ pub async fn request_pull(
     .bind(accepts)
     .execute()
     .await?;
-    tx.commit().await
+    end_backoff(tx, id).await
+}
+
+/// Lets the next pull start now, however many have failed.
+async fn end_backoff(tx: &mut Tx, id: RepositoryId) -> Result<()> {
+    let sql = r"/* mirrors::end_backoff */
+        UPDATE findings
+           SET next_at = (SELECT now FROM clock)
+         WHERE repository_id = $1 AND repair = 'pull' AND state = 'waiting' AND tries > 0";
+    tx.query(sql).bind(id).execute().await.map(drop)
 }
 
 /// Stops mirroring and deletes the credentials.
@@ -252,21 +268,47 @@ pub async fn delay_lfs_retry(
     Ok(())
 }
 
-/// Records why a pull failed that began when `mirror` was read. The mirror stays due. An acceptance
-/// ends, because it must not cover what the upstream does later.
-pub async fn record_error(db: &Database, mirror: &Mirror, error: &str) -> Result<()> {
+/// Records why a pull failed that began when `mirror` was read. The mirror stays due, but no reader
+/// causes a pull during `pause`. An acceptance ends, because it must not cover what the upstream
+/// does later.
+pub async fn record_error(
+    db: &Database,
+    mirror: &Mirror,
+    error: &str,
+    pause: Duration,
+) -> Result<()> {
     db.write(
         r"/* mirrors::record_error */
           UPDATE mirrors
-             SET error = $2, accepted = accepted AND NOT $3
+             SET error = $2,
+                 accepted = accepted AND NOT $3,
+                 retry_at = (SELECT now FROM clock) + $4
            WHERE repository_id = $1",
     )
     .bind(mirror.repository_id)
     .bind(error)
     .bind(mirror.accepted)
+    .bind(Millis::from(pause))
     .execute()
     .await?;
     Ok(())
+}
+
+/// Postpones the next scheduled pull of a mirror whose upstream is gone.
+pub async fn postpone(db: &Database, mirror: &Mirror, delay: Duration) -> Result<()> {
+    let sql = r"/* mirrors::postpone */
+        UPDATE mirrors
+           SET due_at = (SELECT now FROM clock) + $2, awaited_since = NULL
+         WHERE repository_id = $1";
+    db.write(sql).bind(mirror.repository_id).bind(Millis::from(delay)).execute().await.map(drop)
+}
+
+pub async fn set_renamed_to(db: &Database, id: RepositoryId, name: Option<&str>) -> Result<()> {
+    let sql = r"/* mirrors::set_renamed_to */
+        UPDATE mirrors
+           SET renamed_to = $2
+         WHERE repository_id = $1";
+    db.write(sql).bind(id).bind(name).execute().await.map(drop)
 }
 
 /// Returns the upstream of each pull that began before `attempt` and has not ended.

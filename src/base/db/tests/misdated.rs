@@ -30,10 +30,14 @@ const UNCORRECTED: &[&str] = &[
     // They only delay the deletion of an unused row.
     "restrictions.used_at",
     "tokens.revoked_at",
+    // A row from the future does not count, and is deleted.
+    "forge_refusals.refused_at",
     // Expiries belong in the future.
     "attempts.lease_until",
     "components.certificate_expires_at",
     "exceptions.until",
+    "forge_readers.expires_at",
+    "forge_refusals.expires_at",
     "leases.until",
     "maintenance_leases.until",
     "pushes.lease_until",

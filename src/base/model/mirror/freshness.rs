@@ -12,6 +12,8 @@ use crate::{Millis, Timestamp};
 pub const WAIT_LIMIT: Duration = Duration::from_secs(15);
 /// The same for each reader of a mirror that has nothing to serve. Proxies cut a request at 60 s.
 const FIRST_WAIT_LIMIT: Duration = Duration::from_secs(45);
+/// The same for the next pull after a failure, because readers pay this again for every hung pull.
+const RETRY_WAIT_LIMIT: Duration = Duration::from_secs(5);
 
 /// What the database says about a mirror's pulls.
 #[derive(Debug, Clone, Default, PartialEq, Eq, sqlx_macros::FromRow)]
@@ -19,13 +21,19 @@ pub struct PullState {
     pub now: Timestamp,
     /// Start of the last successful pull.
     pub pulled_at: Option<Timestamp>,
-    /// When an operator or a webhook last requested a pull.
+    /// When an operator or a webhook last requested a pull, or a reader requested a retry.
     pub requested_at: Option<Timestamp>,
     /// Since when readers have wanted a pull that has not succeeded.
     pub awaited_since: Option<Timestamp>,
     pub max_staleness_ms: Option<Millis>,
-    /// Why the last pull failed, or why none starts.
+    /// Why no pull starts.
     pub obstacle: Option<String>,
+    /// Why the last pull failed.
+    pub error: Option<String>,
+    /// When a reader may cause the next pull after that failure.
+    pub retry_at: Timestamp,
+    /// The name that the repository has at its upstream, if that is another one.
+    pub renamed_to: Option<String>,
     /// Whether it was never pulled or pushed to, so that its refs may only seem to be empty.
     pub is_blank: bool,
 }
@@ -40,23 +48,29 @@ pub enum ReadStep {
 }
 
 impl PullState {
-    /// Returns the state for a client that the upstream has allowed for the first time.
-    ///
-    /// That client may be a reader of another repository that has taken the upstream's name, which
-    /// only a pull can notice. So it gets no data that is older than the limit on staleness.
-    #[must_use]
-    pub fn for_first_read(self) -> Self {
-        let max_staleness_ms = Some(self.max_staleness_ms.unwrap_or_default());
-        Self { max_staleness_ms, is_blank: true, ..self }
-    }
-
     /// Returns the earliest start of a pull that is good enough for a read that arrives now.
-    /// `slack` is added to the limit on staleness.
+    /// `slack` is added to the limit on staleness, as long as pulls work.
     pub fn needed(&self, slack: Duration) -> Timestamp {
-        let oldest = self.max_staleness_ms.map(|limit| self.now - limit.to_duration() - slack);
+        let is_stalled = self.obstacle.is_some() || self.error.is_some();
+        let oldest = match self.max_staleness_ms {
+            Some(limit) if is_stalled => Some(self.now - limit.to_duration()),
+            Some(limit) => Some(self.now - limit.to_duration() - slack),
+            // Such a mirror promises only that its scheduled pulls succeed.
+            None => is_stalled.then_some(self.now),
+        };
         // A time in the future predates a backward clock step.
         let requested = self.requested_at.filter(|at| *at <= self.now);
         oldest.max(requested).unwrap_or(Timestamp::EPOCH)
+    }
+
+    /// Whether a failed pull may be repeated, and nobody has asked for that yet.
+    pub fn is_retry_due(&self) -> bool {
+        self.error.is_some() && self.retry_at <= self.now && self.requested_at < Some(self.retry_at)
+    }
+
+    /// Returns how long any reader has waited, given that one has waited this long.
+    pub fn awaited(&self, waited: Duration) -> Duration {
+        self.awaited_since.map_or(waited, |since| self.now.since(since).max(waited))
     }
 
     /// Decides for a read that has waited this long.
@@ -65,13 +79,23 @@ impl PullState {
         if self.pulled_at.is_some_and(|at| at >= needed && (at <= self.now || !has_limit)) {
             return ReadStep::Serve;
         }
-        let awaited = self.awaited_since.map_or(waited, |since| self.now.since(since).max(waited));
-        let is_late =
-            if self.is_blank { waited >= FIRST_WAIT_LIMIT } else { awaited >= WAIT_LIMIT };
-        let reason = match &self.obstacle {
-            Some(obstacle) => obstacle.clone(),
-            None if is_late => "a pull has not finished in time".to_owned(),
-            None => return ReadStep::Wait,
+        let is_late = if self.is_blank {
+            waited >= FIRST_WAIT_LIMIT
+        } else {
+            self.awaited(waited) >= WAIT_LIMIT
+        };
+        let is_retrying = self.is_retry_due()
+            || self.requested_at.is_some_and(|at| {
+                at >= self.retry_at && at <= self.now && self.now.since(at) < RETRY_WAIT_LIMIT
+            });
+        let reason = match (&self.obstacle, &self.error) {
+            (Some(obstacle), _) => obstacle.clone(),
+            (None, Some(_)) if is_retrying && (has_limit || self.is_blank) => {
+                return ReadStep::Wait;
+            }
+            (None, Some(error)) => format!("the last pull failed: {error}"),
+            (None, None) if is_late => "a pull has not finished in time".to_owned(),
+            (None, None) => return ReadStep::Wait,
         };
         if self.is_blank { ReadStep::Fail(reason) } else { ReadStep::ServeOld(reason) }
     }
@@ -102,7 +126,7 @@ mod tests {
     fn read_waits_only_for_a_pull_that_it_needs_and_can_expect() {
         let limit = |seconds| Some(Millis::from(Duration::from_secs(seconds)));
         assert_eq!(step(|_| ()), "serve");
-        assert_eq!(step(|state| state.obstacle = Some("down".into())), "serve");
+        assert_eq!(step(|state| state.obstacle = Some("down".into())), "old");
         assert_eq!(step(|state| state.max_staleness_ms = limit(60)), "serve");
         assert_eq!(step(|state| state.max_staleness_ms = limit(59)), "wait");
         assert_eq!(step(|state| state.requested_at = Some(ago(61))), "serve");
@@ -116,6 +140,25 @@ mod tests {
             let failed = PullState { obstacle: Some("down".into()), ..unpulled };
             assert_eq!(step(|state| *state = failed), obstructed);
         }
+    }
+
+    #[test]
+    fn reader_waits_briefly_for_the_retry_of_a_failed_pull() {
+        let after_failure = |retry_at, requested_at, limit: Option<u64>| {
+            step(|state| {
+                state.error = Some("down".into());
+                state.awaited_since = Some(ago(59));
+                state.retry_at = retry_at;
+                state.requested_at = requested_at;
+                state.max_staleness_ms = limit.map(|limit| Duration::from_secs(limit).into());
+            })
+        };
+        assert_eq!(after_failure(NOW + Duration::from_secs(1), Some(ago(1)), Some(0)), "old");
+        assert_eq!(after_failure(ago(10), None, Some(0)), "wait");
+        assert_eq!(after_failure(ago(10), Some(ago(4)), Some(0)), "wait");
+        assert_eq!(after_failure(ago(10), Some(ago(5)), Some(0)), "old");
+        assert_eq!(after_failure(ago(10), None, Some(60)), "serve");
+        assert_eq!(after_failure(ago(10), None, None), "old");
     }
 
     #[test]

@@ -12,11 +12,19 @@ pub struct MirroredPrefix {
     pub prefix: String,
     /// Their `url` replaces the prefix, and ends with a slash or a colon.
     pub settings: MirrorSettings,
+    /// Where it was before it moved. An authorizer that names one of these follows the move.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub former_urls: Vec<String>,
 }
 
 impl<R: EngineRow> sqlx::FromRow<'_, R> for MirroredPrefix {
     fn from_row(row: &R) -> sqlx::Result<Self> {
-        Ok(Self { prefix: row.read("prefix")?, settings: MirrorSettings::from_row(row)? })
+        let former_urls: String = row.read("former_urls")?;
+        Ok(Self {
+            prefix: row.read("prefix")?,
+            settings: MirrorSettings::from_row(row)?,
+            former_urls: former_urls.split_whitespace().map(str::to_owned).collect(),
+        })
     }
 }
 
@@ -32,19 +40,45 @@ impl MirroredPrefix {
         format!("{}*", self.prefix)
     }
 
-    /// Returns the upstream of a name, if that may be mirrored. The URL lies below the prefix's,
-    /// however a server decodes it, so no name leads the credentials elsewhere.
+    /// Returns the upstream of a name, if that may be mirrored.
     pub fn url_of(&self, name: &str) -> Option<String> {
-        let rest = name.strip_prefix(&self.prefix)?;
-        (is_plain(rest) && is_repository_name(name))
-            .then(|| format!("{}{rest}.git", self.settings.url))
+        self.url_below(name).filter(|_| is_repository_name(name))
     }
+
+    /// Like [`Self::url_of`], also for a name that no repository may have. The URL lies below the
+    /// prefix's, however a server decodes it, so no name leads the credentials elsewhere.
+    pub fn url_below(&self, name: &str) -> Option<String> {
+        let rest = name.strip_prefix(&self.prefix)?;
+        is_plain(rest).then(|| format!("{}{rest}.git", self.settings.url))
+    }
+
+    /// Returns the name whose upstream is `url`, which is on the prefix's server.
+    pub fn name_of(&self, url: &str) -> Option<String> {
+        let path = split_url(url).1;
+        let rest = strip_folded(path, split_url(&self.settings.url).1)?;
+        Some(format!("{}{}", self.prefix, rest.strip_suffix(".git").unwrap_or(rest)))
+    }
+
+    /// Returns the name of the repository that a forge calls `path`. The prefix's URL may have
+    /// further components before that, if the forge is not at the root of its host.
+    pub fn name_of_path(&self, path: &str) -> String {
+        let own = format!("/{}", split_url(&self.settings.url).1).to_ascii_lowercase();
+        let mut splits = path.rmatch_indices('/').map(|(at, _)| path.split_at(at + 1));
+        let is_own = |owner: &str| own.ends_with(&format!("/{}", owner.to_ascii_lowercase()));
+        let rest = splits.find(|(owner, _)| is_own(owner)).map_or(path, |(_, rest)| rest);
+        format!("{}{rest}", self.prefix)
+    }
+}
+
+fn strip_folded<'a>(text: &'a str, start: &str) -> Option<&'a str> {
+    let (first, rest) = text.split_at_checked(start.len())?;
+    first.eq_ignore_ascii_case(start).then_some(rest)
 }
 
 /// Whether no component means anything in a URL, in a shell or to a forge's routes.
 fn is_plain(path: &str) -> bool {
     path.split('/').all(|component| {
-        component.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'.' | b'_' | b'-'))
+        component.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-+".contains(&byte))
             && !matches!(component, "" | "." | ".." | "-")
             && component.strip_suffix(".git").is_none()
     }) && !path.starts_with('-')
@@ -77,7 +111,7 @@ mod tests {
             protected: false,
             credentials: None,
         };
-        MirroredPrefix { prefix: "acme/".to_owned(), settings }
+        MirroredPrefix { prefix: "acme/".to_owned(), settings, former_urls: Vec::new() }
     }
 
     #[test]
@@ -93,12 +127,29 @@ mod tests {
         assert_eq!(split_url("ssh://git@forge:22/a/b"), ("forge:22", "a/b"));
     }
 
+    #[test]
+    fn redirects_and_webhooks_name_mirrors() {
+        let mut prefix = acme();
+        assert_eq!(prefix.name_of("https://forge/Acme/a/B.git").unwrap(), "acme/a/B");
+        assert_eq!(prefix.name_of("https://forge/acme2/b.git"), None);
+        for (url, name) in [
+            ("https://forge/acme/", "acme/team/App"),
+            ("https://forge/gitlab/Acme/team/", "acme/App"),
+            ("git@forge:acme/", "acme/team/App"),
+            ("https://forge/not-acme/", "acme/acme/team/App"),
+            ("https://forge/", "acme/acme/team/App"),
+        ] {
+            prefix.settings.url = url.to_owned();
+            assert_eq!(prefix.name_of_path("acme/team/App"), name, "{url}");
+        }
+    }
+
     proptest! {
         #[test]
         fn no_name_leaves_the_prefix(rest in r"(a|A|\.|\.\.|/|%2e|\?|#|@|:|;|\\|-| |\.git){0,6}") {
             if let Some(url) = acme().url_of(&format!("acme/{rest}")) {
                 let path = url.strip_prefix("https://forge/acme/").unwrap();
-                prop_assert!(!path.contains(['%', '?', '#', '@', ':', ';', '\\', ' ', 'A']));
+                prop_assert!(!path.contains(['%', '?', '#', '@', ':', ';', '\\', ' ']));
                 prop_assert!(path.split('/').all(|part| !matches!(part, "" | "." | "..")));
             }
         }

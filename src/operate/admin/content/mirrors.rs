@@ -19,6 +19,7 @@ use trued_db::storage::mirrors::{self, Mirror};
 use trued_db::storage::repositories;
 use trued_model::audit::AuditAction;
 use trued_model::goal::GoalEvent;
+use trued_model::hmac::hmac;
 use trued_model::id::RepositoryId;
 use trued_model::operator::Operator;
 use trued_model::storage_limit;
@@ -35,10 +36,17 @@ pub async fn list(admin: &Admin, query: PageQuery) -> Result<MirrorList, AdminEr
 }
 
 pub async fn show(admin: &Admin, name: String) -> Result<MirrorDetails, AdminError> {
-    if let Some(prefix) = prefixes::find(admin, &name).await? {
-        return Ok(prefixes::details(prefix));
-    }
-    Ok(details(find(admin, &name).await?))
+    let shown = match prefixes::find(admin, &name).await? {
+        Some(prefix) => prefixes::details(prefix),
+        None => details(find(admin, &name).await?),
+    };
+    Ok(MirrorDetails { webhook_secret: Some(webhook_secret(admin, &shown.name)), ..shown })
+}
+
+/// Derived, so that it needs no storage and survives the loss of the database.
+pub fn webhook_secret(admin: &Admin, name: &str) -> String {
+    let text = format!("webhook of the mirror {}", name.to_ascii_lowercase());
+    hex::encode(hmac(&admin.checksum_key.secret, text.as_bytes()))
 }
 
 pub(crate) fn details(mirror: Mirror) -> MirrorDetails {
@@ -56,6 +64,7 @@ pub(crate) fn details(mirror: Mirror) -> MirrorDetails {
         lag_ms: mirror.now.since(mirror.pulled_at.unwrap_or(mirror.created_at)).into(),
         error: refusal.or(mirror.error),
         lfs_warning: mirror.lfs_warning,
+        webhook_secret: None,
     }
 }
 
@@ -97,7 +106,7 @@ pub async fn add(
     };
     if let Some(existing) = mirrors::by_id(&admin.db, repository.id).await? {
         return Err(AdminError::refused(format!("{name} is already a mirror of {}", existing.url))
-            .hint("use `trued mirror set`; to change the URL, first run `trued mirror remove`"));
+            .hint("use `trued mirror set`"));
     }
 
     let permit = gate::permit(admin, &operator, MirrorWrite::Pull, repository.id).await?;
@@ -123,8 +132,7 @@ pub async fn add(
     change.preview_or_apply(preview, write).await
 }
 
-/// Changes a mirror's settings. The URL is fixed, so that the stored credentials cannot be directed
-/// to another server.
+/// Changes a mirror's settings.
 pub async fn set(
     admin: &Admin,
     operator: Operator,
@@ -138,6 +146,13 @@ pub async fn set(
     let permit =
         gate::permit(admin, &operator, MirrorWrite::Configure, mirror.repository_id).await?;
     let name = &mirror.name;
+    if request.url.is_some()
+        && let Some(prefix) = mirrors::prefixes::covering(&admin.db, name).await?
+    {
+        let pattern = prefix.pattern();
+        return Err(AdminError::refused(format!("the upstream of {name} is that of {pattern}"))
+            .hint("move the whole prefix"));
+    }
     let stored = mirror.settings(mirrors::credentials(&admin.db, &mirror).await?);
     let settings = changed_settings(admin, stored, &request)?;
 
@@ -166,6 +181,28 @@ pub async fn sync(admin: &Admin, name: String) -> Result<ChangeResponse, AdminEr
     Ok(changed(format!("a pull of {} is due", mirror.name)))
 }
 
+/// Like [`sync`]. If `name` is a prefix, `path` is the repository as its forge calls it. A forge
+/// sends events of all its repositories, so one that has no mirror is no error.
+pub async fn sync_for_webhook(
+    admin: &Admin,
+    name: String,
+    path: Option<&str>,
+) -> Result<ChangeResponse, AdminError> {
+    let Some(prefix) = prefixes::find(admin, &name).await? else { return sync(admin, name).await };
+    let exact = path.map(|path| prefix.name_of_path(path)).unwrap_or_default();
+    for name in [exact.clone(), exact.to_ascii_lowercase()] {
+        if prefix.url_of(&name).is_some()
+            && repositories::by_name(&admin.db, &name).await?.is_some()
+        {
+            return sync(admin, name).await;
+        }
+    }
+    Ok(ChangeResponse {
+        message: "the request names no existing mirror".to_owned(),
+        changed: false,
+    })
+}
+
 /// Stops mirroring and deletes the credentials. The repository stays and accepts pushes.
 pub async fn remove(
     admin: &Admin,
@@ -180,7 +217,7 @@ pub async fn remove(
     if let Some(prefix) = mirrors::prefixes::covering(&admin.db, &name).await? {
         let pattern = prefix.pattern();
         return Err(AdminError::refused(format!("the names {pattern} are reserved for mirrors"))
-            .hint("use `trued repo remove`, or first remove the mirror of the prefix"));
+            .hint("use `trued repo remove`, or remove the prefix with --writable"));
     }
     let permit = gate::permit(admin, &operator, MirrorWrite::Configure, repository_id).await?;
     let change = Change::new(&admin.db, &operator.name, request.reason.as_deref(), request.dry_run);

@@ -36,7 +36,7 @@ pub(super) async fn buffer_and_validate(
     let limit = if carries_policy { MAX_DESCRIPTION_BYTES } else { MAX_BODY_BYTES };
     DefaultBodyLimit::max(limit).apply(&mut request);
     let (parts, body) = request.into_parts();
-    let body = read_body(body, limit, deadline, memory).await?;
+    let body = read_body(body, limit, BODY_OVERHEAD, deadline, memory).await?;
     if has_nul(&body) {
         return Err(ApiError::bad_request(
             "the request body must not contain NUL characters; nothing was changed",
@@ -46,9 +46,10 @@ pub(super) async fn buffer_and_validate(
 }
 
 /// Reads a body within the size limit, the deadline and the memory budget.
-async fn read_body(
+pub(super) async fn read_body(
     body: Body,
     limit: usize,
+    overhead: usize,
     mut deadline: BodyDeadline,
     memory: &mut Reservation,
 ) -> Result<Bytes, ApiError> {
@@ -63,7 +64,7 @@ async fn read_body(
         if length > limit {
             return Err(ApiError::bad_request(format!("the request body exceeds {limit} bytes")));
         }
-        memory.grow_to(length * BODY_OVERHEAD)?;
+        memory.grow_to(length * overhead)?;
         buffer.extend_from_slice(&chunk);
     }
     Ok(buffer.freeze())

@@ -43,6 +43,6 @@ pub(super) async fn check_user(
     Ok((request, memory))
 }
 
-fn connection_account(request: &Request) -> Account {
+pub(super) fn connection_account(request: &Request) -> Account {
     request.extensions().get::<Account>().cloned().unwrap_or_default()
 }

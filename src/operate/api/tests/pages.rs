@@ -174,7 +174,9 @@ async fn repository_page_shows_push_log_mirror_and_backups() {
         };
         mirrors::set(db, permit(MirrorWrite::Configure, id), &settings).await.unwrap();
         let stored = mirrors::by_id(db, id).await.unwrap().unwrap();
-        mirrors::record_error(db, &stored, "connection refused").await.unwrap();
+        mirrors::record_error(db, &stored, "connection refused", std::time::Duration::ZERO)
+            .await
+            .unwrap();
         let page = get(&fixture, "/repositories/a").await;
         let mirror = section(&page, "mirror");
         assert!(mirror.contains(url) && mirror.contains("failed: connection refused"), "{mirror}");

@@ -58,7 +58,7 @@ pub enum MirrorSubcommand {
     /// List mirrors with their lag and last error.
     #[command(after_help = examples(&["trued mirror list"]))]
     List,
-    /// Show a mirror's settings, lag and last error.
+    /// Show a mirror's settings, lag, last error and webhook secret.
     #[command(after_help = examples(&["trued mirror show team/site"]))]
     Show {
         /// Repository name.
@@ -67,10 +67,14 @@ pub enum MirrorSubcommand {
     /// Change a mirror. Any credential option replaces all stored credentials.
     #[command(after_help = examples(&[
         "trued mirror set team/site --source-token-file new-token --reason rotation",
+        "trued mirror set 'acme/*' --upstream https://example.org/acme-inc",
     ]))]
     Set {
-        /// Repository name.
+        /// Repository name, or a prefix such as 'acme/*'.
         name: String,
+        /// Move to this URL. Another server needs the credentials again.
+        #[arg(long, value_name = "URL")]
+        upstream: Option<String>,
         #[command(flatten)]
         settings: MirrorSettingsArgs,
         #[command(flatten)]
@@ -96,10 +100,17 @@ pub enum MirrorSubcommand {
     /// Stop mirroring and delete the credentials. The repository stays and accepts pushes.
     #[command(after_help = examples(&[
         "trued mirror remove team/site --reason 'migration complete'",
+        "trued mirror remove 'acme/*' --writable --reason 'the forge is lost'",
     ]))]
     Remove {
-        /// Repository name.
+        /// Repository name, or a prefix such as 'acme/*'.
         name: String,
+        /// Also stop all mirrors of the prefix, after showing who loses access.
+        #[arg(long)]
+        writable: bool,
+        /// Do not ask for confirmation.
+        #[arg(long)]
+        yes: bool,
         #[command(flatten)]
         change: ChangeArgs,
     },
@@ -186,8 +197,9 @@ pub async fn run(global: &GlobalArgs, args: MirrorCommand) -> anyhow::Result<Exi
             output::print_value(global.output, &mirror, || render(&mirror))?;
             return Ok(Exit::Done);
         }
-        MirrorSubcommand::Set { name, settings, change } => {
+        MirrorSubcommand::Set { name, upstream, settings, change } => {
             let request = SetMirrorRequest {
+                url: upstream,
                 credentials: read_credentials(&settings)?,
                 max_staleness_ms: settings.max_staleness_ms(),
                 unlimited_staleness: settings.max_staleness == Some(Staleness::Unlimited),
@@ -205,8 +217,14 @@ pub async fn run(global: &GlobalArgs, args: MirrorCommand) -> anyhow::Result<Exi
             client.call_with(SetMirror::new(&name), &request).await?
         }
         MirrorSubcommand::Sync { name } => client.call(SyncMirror::new(&name)).await?,
-        MirrorSubcommand::Remove { name, change } => {
-            let request = RemoveMirrorRequest { reason: change.reason, dry_run: change.dry_run };
+        MirrorSubcommand::Remove { name, writable, yes, change } => {
+            let ChangeArgs { reason, dry_run } = change;
+            let request = RemoveMirrorRequest { writable, reason, dry_run };
+            if writable && !dry_run {
+                let preview = RemoveMirrorRequest { dry_run: true, ..request.clone() };
+                let preview = client.call_with(RemoveMirror::new(&name), &preview).await?;
+                confirm_by_name(&name, &preview.message, yes)?;
+            }
             client.call_with(RemoveMirror::new(&name), &request).await?
         }
     };

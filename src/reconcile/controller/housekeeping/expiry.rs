@@ -91,6 +91,12 @@ async fn round(
         tracing::warn!(error = with_causes(&error), "failed to expire the lookups of mirrors");
     }
 
+    if lease.ensure_held().await
+        && let Err(error) = trued_db::access::forge_readers::expire(&shared.database).await
+    {
+        tracing::warn!(error = with_causes(&error), "failed to expire the readers of a forge");
+    }
+
     let mut more = false;
     for table in HistoryTable::ALL {
         let before = expired_before(&time, retention_for(&shared.settings.retention, table));

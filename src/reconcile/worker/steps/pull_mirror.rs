@@ -1,7 +1,8 @@
 //! The pull step: makes a mirror's refs equal to those of its upstream.
 //!
-//! LFS objects are copied before the refs that need them move. Later pulls retry those that stay
-//! missing. A failure is recorded for the mirror and blames no fileserver.
+//! LFS objects are copied before the refs that need them move. The refs move even if that fails,
+//! and later pulls retry the objects. A failure is recorded for the mirror, and blames no
+//! fileserver.
 
 use super::progress::report_phase;
 use super::{StepContext, StepResult};
@@ -22,7 +23,9 @@ use trued_model::finding::Subject;
 use trued_model::humanize::{format_count, truncate};
 use trued_model::id::RepositoryId;
 use trued_model::lfs::{LfsState, StoreChoice};
-use trued_model::mirror::{EmptiedUpstream, MirrorHold, is_skipped, matches_pattern, plan_pull};
+use trued_model::mirror::{
+    EmptiedUpstream, MirrorHold, MirroredPrefix, is_skipped, matches_pattern, plan_pull,
+};
 use trued_model::push::RefUpdateError;
 use trued_model::wire::push::RefCommand;
 use trued_model::write_gate::{Actor, Permit, RefWrite};
@@ -42,12 +45,13 @@ mod lookup;
 const ACTOR: &str = "mirror";
 /// The least time between the starts of two pulls of one mirror, however many clients want one.
 const MIN_INTERVAL: Duration = Duration::from_millis(500);
-/// How long a failure to copy LFS objects delays the refs.
-const LFS_GRACE_PERIOD: Duration = Duration::from_mins(15);
+/// After a failure, readers cause no pull for four times as long as it took, within these bounds.
+const MIN_PAUSE: Duration = Duration::from_secs(2);
+const MAX_PAUSE: Duration = Duration::from_mins(1);
+/// Between scheduled pulls of an upstream that is gone, in case it is restored.
+const GONE_INTERVAL: Duration = Duration::from_hours(1);
 /// Delays the retries of missing LFS objects, because each reads the whole history.
 const LFS_RETRY: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_hours(6));
-/// Starts the error of a pull that could not copy LFS objects.
-const LFS_FAILED: &str = "cannot copy LFS objects";
 /// Maximum length of a stored error, in characters.
 const MAX_ERROR_LEN: usize = 1_000;
 
@@ -69,7 +73,10 @@ pub(super) async fn run(step: StepContext<'_>) -> StepResult {
         mirror = load().await?;
     }
     let permit = write_gate::permit(db, RefWrite::Grow, Actor::Server, id).await??;
-    let pull = Pull { step, worker, mirror: &mirror, permit, control };
+    let prefix = prefixes::covering(db, &mirror.name).await?;
+    let prefix = prefix.filter(|prefix| prefix.url_of(&mirror.name).as_ref() == Some(&mirror.url));
+    let pull = Pull { step, worker, mirror: &mirror, prefix: prefix.as_ref(), permit, control };
+    let started = tokio::time::Instant::now();
     match pull.run().await {
         Ok(outcome) => {
             mirrors::record_pull(db, &mirror).await?;
@@ -79,10 +86,17 @@ pub(super) async fn run(step: StepContext<'_>) -> StepResult {
             let message = format_error(&error);
             if error.is::<EmptiedUpstream>() {
                 holds::set(db, id, MirrorHold::Replaced, Some(history::EMPTIED)).await?;
-            } else if error.is::<Denied>() {
-                holds::set(db, id, MirrorHold::Denied, Some(history::DENIED)).await?;
+            } else if let Some(denied) = error.downcast_ref::<Denied>() {
+                let is_gone = denied.is_gone && prefix.is_some();
+                history::hold_denied(db, id, is_gone).await?;
+                if is_gone {
+                    mirrors::record_error(db, &mirror, &message, MAX_PAUSE).await?;
+                    mirrors::postpone(db, &mirror, GONE_INTERVAL).await?;
+                    return Ok(StepOutcome::succeeded("the upstream is gone; the copy stays"));
+                }
             }
-            mirrors::record_error(db, &mirror, &message).await?;
+            let pause = (4 * started.elapsed()).clamp(MIN_PAUSE, MAX_PAUSE);
+            mirrors::record_error(db, &mirror, &message, pause).await?;
             if must_wait(worker, id, &error).await? {
                 return Err(StepOutcome::Unavailable(message));
             }
@@ -122,6 +136,8 @@ struct Pull<'a> {
     step: StepContext<'a>,
     worker: &'a Worker,
     mirror: &'a Mirror,
+    /// The prefix that has created the mirror, if any.
+    prefix: Option<&'a MirroredPrefix>,
     permit: Permit<RefWrite>,
     control: &'a CallControl,
 }
@@ -238,14 +254,19 @@ impl Pull<'_> {
         let Self { worker, mirror, .. } = *self;
         let db = &worker.database;
         let own = mirrors::credentials(db, mirror).await?;
-        let mut settings = mirror.settings(own);
-        if settings.credentials.is_none()
-            && let Some(prefix) = prefixes::covering(db, &mirror.name).await?
-            && prefix.url_of(&mirror.name).as_ref() == Some(&mirror.url)
-        {
-            settings = prefix.settings;
+        let settings = match self.prefix {
+            Some(prefix) if own.is_none() => prefix.settings.clone(),
+            _ => mirror.settings(own),
+        };
+        let (upstream, remote) = contact::open(self.step, cache, &mirror.url, &settings).await?;
+
+        // Before any ref moves, because a token for this name need not cover the new one.
+        let renamed_to = self.prefix.and_then(|prefix| prefix.name_of(upstream.url().as_str()));
+        let renamed_to = renamed_to.filter(|name| !name.eq_ignore_ascii_case(&mirror.name));
+        if renamed_to != mirror.renamed_to {
+            mirrors::set_renamed_to(db, mirror.repository_id, renamed_to.as_deref()).await?;
         }
-        contact::open(self.step, cache, &mirror.url, &settings).await
+        Ok((upstream, remote))
     }
 
     async fn choose_lfs_scan(&self) -> trued_db::Result<LfsScan> {
@@ -290,18 +311,14 @@ impl Pull<'_> {
             Err(error) => return Ok(Some(format!("LFS objects are not copied: {error}"))),
             Ok(store) => store,
         };
-        let Mirror { error, now, due_at, .. } = self.mirror;
-        let keeps_failing = now.since(*due_at) > LFS_GRACE_PERIOD
-            && error.as_ref().is_some_and(|error| error.starts_with(LFS_FAILED));
         let copy = self.download_lfs(upstream, &store, objects);
-        match self.without_deadline("copying LFS objects", copy).await.context(LFS_FAILED) {
+        match self.without_deadline("copying LFS objects", copy).await {
             Ok(0) => Ok(None),
             Ok(count) => Ok(Some(format!(
                 "{} missing or corrupt upstream",
                 format_count(count, "LFS object")
             ))),
-            Err(error) if keeps_failing => Ok(Some(format_error(&error))),
-            Err(error) => Err(error),
+            Err(error) => Ok(Some(format_error(&error.context("cannot copy LFS objects")))),
         }
     }
 

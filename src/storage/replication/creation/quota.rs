@@ -56,6 +56,15 @@ impl CreationQuota {
         self.charge(Account::Lookups(address), Some(name), Instant::now()).is_ok()
     }
 
+    /// Takes back what [`Self::allows_lookup`] has counted, for a name that exists.
+    pub fn refund_lookup(&self, address: IpAddr, name: &str) {
+        let account = self.hasher.hash_one(Account::Lookups(address));
+        let repository = Some(self.hasher.hash_one(name));
+        let is_other =
+            |other: &Creation| other.account != account || other.repository != repository;
+        self.creations.lock().retain(is_other);
+    }
+
     /// Fails if the account is at the limit.
     pub(super) fn check(&self, account: Account<'_>, now: Instant) -> Result<(), CreateError> {
         self.require_room(&self.recent(now), self.hasher.hash_one(account))

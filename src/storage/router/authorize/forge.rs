@@ -12,40 +12,44 @@
 //! may read the upstream of a mirror, and any other successful response, such as a login page,
 //! denies.
 
-use super::upstreams::Upstreams;
+mod logins;
+mod replies;
+mod store;
+mod upstreams;
+
 use super::{Access, Allowance, AuthDecision, AuthTarget, ClientCredentials, ssh_identity};
 use anyhow::Context as _;
 use hashlink::LruCache;
+use logins::Logins;
 use parking_lot::Mutex;
-use reqwest::StatusCode;
-use reqwest::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue};
+use replies::Reply;
+use reqwest::{Method, RequestBuilder, Url};
+use std::net::IpAddr;
 use std::time::Duration;
+use store::{Allowed, Login, Store};
 use tokio::time::Instant;
-use trued_model::client::MAX_USER_CHARS;
 use trued_model::id::RepositoryId;
-use trued_model::operator::Operator;
 use trued_model::permissions::ANONYMOUS_USER;
+use trued_replication::creation::CreationQuota;
 use trued_runtime::http::{TrustedRoots, client_builder};
-use trued_runtime::telemetry::with_causes;
+use upstreams::Upstreams;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of cached decisions. Using one does not postpone its expiry.
 const MAX_CACHE_ENTRIES: usize = 20_000;
-/// Optional response header that names the authorized user.
-const USER_HEADER: &str = "trued-user";
-/// Response header that repeats the fingerprint of the SSH key that the forge recognized.
-const SSH_KEY_HEADER: &str = "trued-ssh-key";
-/// Response headers with which Cloudflare, AWS WAF and Squid mark an answer as their own.
-const FIREWALL_HEADERS: [&str; 3] = ["cf-mitigated", "x-amzn-waf-action", "x-squid-error"];
-
-const ADVERTISEMENT_TYPE: &str = "application/x-git-upload-pack-advertisement";
+/// The passwords that one address may have compared with the stored ones in a minute. The forge's
+/// own protection does not see these guesses.
+const MAX_PASSWORDS: usize = 100;
+/// The most by which the stored time of an allowance lags, for a long grace period and for none.
+const RENEWAL: Duration = Duration::from_mins(1);
+const RENEWAL_WITHOUT_GRACE: Duration = Duration::from_hours(1);
 
 /// Client for an external authorization endpoint.
 #[derive(Debug)]
 pub struct ForgeAuthorizer {
     http: reqwest::Client,
-    url: reqwest::Url,
+    url: Url,
     /// Set if the URL is a template for advertisements.
     upstreams: Option<Upstreams>,
     /// Makes the names of such a forge's users, which are logged, useless for guessing secrets.
@@ -53,6 +57,27 @@ pub struct ForgeAuthorizer {
     cache_ttl: Duration,
     grace: Duration,
     cache: Mutex<LruCache<CacheKey, CachedDecision>>,
+    /// The router sets it when it starts.
+    store: Option<Store>,
+    logins: Logins,
+    passwords: CreationQuota,
+}
+
+/// How the upstream of a mirror has allowed a client.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct UpstreamGrant {
+    /// `None` if the upstream is down, and the client is within its grace period.
+    allowed: Option<Allowed>,
+    /// The URL of the repository that has just accepted the credentials, if reads may go there.
+    relay_url: Option<String>,
+    /// Whether no pull has shown yet that the mirror holds the repository that the client may read.
+    pub(crate) needs_pull: bool,
+}
+
+impl UpstreamGrant {
+    pub(crate) const fn can_relay(&self) -> bool {
+        self.relay_url.is_some()
+    }
 }
 
 /// Digests, so that no secret is stored.
@@ -66,32 +91,54 @@ struct CacheKey {
 struct CachedDecision {
     decision: AuthDecision,
     expires_at: Instant,
-    /// Until when it stands in for the forge. Only an allowed read has a grace period.
-    grace_until: Instant,
+}
+
+/// One request to the authorizer.
+struct Question<'a> {
+    url: Url,
+    /// `None` if the repository does not exist.
+    repository: Option<RepositoryId>,
+    /// `None` if it asks only who the client is.
+    access: Option<Access>,
+    credentials: Option<&'a ClientCredentials>,
+    address: IpAddr,
 }
 
 impl ForgeAuthorizer {
     /// Fails unless `url` is an HTTP or HTTPS URL.
     pub fn new(url: &str, roots: &TrustedRoots, cache_ttl: Duration) -> anyhow::Result<Self> {
         let upstreams = Upstreams::new(url);
-        let url: reqwest::Url =
-            url.parse().with_context(|| format!("{url:?} is not a valid URL"))?;
+        let url: Url = url.parse().with_context(|| format!("{url:?} is not a valid URL"))?;
         anyhow::ensure!(
             matches!(url.scheme(), "http" | "https"),
             "router.authorizer must be an http:// or https:// URL"
         );
-        let http = client_builder(&url, roots)?
-            .timeout(REQUEST_TIMEOUT)
-            .connect_timeout(CONNECT_TIMEOUT)
-            .build()
-            .context("cannot create an HTTP client")?;
         anyhow::ensure!(
             upstreams.is_none() || url.path().contains("/%7Brepository%7D"),
             "{{repository}} in router.authorizer must follow a slash in its path"
         );
-        let user_key = trued_runtime::random::secret()?;
-        let cache = Mutex::new(LruCache::new(MAX_CACHE_ENTRIES));
-        Ok(Self { http, url, upstreams, user_key, cache_ttl, grace: Duration::ZERO, cache })
+        // A prefix may move to HTTPS, which needs the system's certificates.
+        let mut secure = url.clone();
+        if upstreams.is_some() {
+            secure.set_scheme("https").unwrap_or_default();
+        }
+        let http = client_builder(&secure, roots)?
+            .timeout(REQUEST_TIMEOUT)
+            .connect_timeout(CONNECT_TIMEOUT)
+            .build()
+            .context("cannot create an HTTP client")?;
+        Ok(Self {
+            http,
+            url,
+            upstreams,
+            user_key: trued_runtime::random::secret()?,
+            cache_ttl,
+            grace: Duration::ZERO,
+            cache: Mutex::new(LruCache::new(MAX_CACHE_ENTRIES)),
+            store: None,
+            logins: Logins::default(),
+            passwords: CreationQuota::over(Duration::from_mins(1), MAX_PASSWORDS),
+        })
     }
 
     /// Lets a read that was allowed continue for this long while the forge is down.
@@ -99,11 +146,9 @@ impl ForgeAuthorizer {
         Self { grace, ..self }
     }
 
-    pub(super) fn with_mirrors(mut self, db: &trued_db::Database) -> Self {
-        if let Some(upstreams) = &mut self.upstreams {
-            upstreams.database = Some(db.clone());
-        }
-        self
+    pub(super) fn with_database(self, db: &trued_db::Database) -> Self {
+        let is_needed = self.is_upstream() || !self.grace.is_zero();
+        Self { store: is_needed.then(|| Store::new(db.clone())), ..self }
     }
 
     pub(super) const fn is_upstream(&self) -> bool {
@@ -116,10 +161,18 @@ impl ForgeAuthorizer {
         access: Access,
         target: AuthTarget<'_>,
         credentials: Option<&ClientCredentials>,
+        address: IpAddr,
     ) -> AuthDecision {
+        let question = |url| Question {
+            url,
+            repository: target.id,
+            access: Some(access),
+            credentials,
+            address,
+        };
         let Some(upstreams) = &self.upstreams else {
-            let query = vec![("repository", target.name), ("access", access.as_str())];
-            return self.decide(query, target.id, credentials, access == Access::Read).await;
+            let query = [("repository", target.name), ("access", access.as_str())];
+            return self.decide(&question(self.url_with(&query, credentials))).await;
         };
         if ssh_identity(credentials).is_some() {
             return AuthDecision::Unauthenticated;
@@ -127,95 +180,212 @@ impl ForgeAuthorizer {
         if access != Access::Read {
             return AuthDecision::Hidden;
         }
-        let decision = match upstreams.advertisement(target.name).await {
-            Ok(Some(url)) => {
-                let key = cache_key(&[("upstream", &url)], None, credentials);
-                self.cached_or(key, true, self.request_advertisement(&url, credentials)).await
-            }
-            Ok(None) => AuthDecision::Hidden,
-            Err(_) => AuthDecision::Unavailable,
+        // Git sends its credentials only after a challenge, and they may not need the forge.
+        let unavailable = match credentials {
+            Some(_) => AuthDecision::Unavailable,
+            None => AuthDecision::Unauthenticated,
         };
-        match decision {
-            // Git sends its credentials only after a challenge, and they may not need the forge.
-            AuthDecision::Unavailable if credentials.is_none() => AuthDecision::Unauthenticated,
-            // Or invalid credentials would show which names are mirrors of this forge.
-            AuthDecision::Unauthenticated => AuthDecision::Hidden,
-            decision => decision,
+        let Some(store) = &self.store else { return unavailable };
+        let Some(mirror) = upstreams.find(&store.db, target.name).await else { return unavailable };
+        let Some(Ok(url)) = mirror.url.as_deref().map(Url::parse) else {
+            return AuthDecision::Hidden;
+        };
+        let mut allowance = match self.decide(&question(url)).await {
+            AuthDecision::Allowed(allowance) => allowance,
+            AuthDecision::Unavailable => return unavailable,
+            // A 401 would show invalid credentials which names are mirrors of this forge.
+            _ => return AuthDecision::Hidden,
+        };
+        let Some(grant) = &mut allowance.upstream else { return AuthDecision::Hidden };
+        grant.relay_url.take_if(|_| mirror.keeps_refs);
+        if mirror.is_distrusted {
+            return match grant {
+                _ if grant.can_relay() => AuthDecision::UpstreamOnly(allowance),
+                _ if grant.allowed.is_none() => unavailable,
+                _ => AuthDecision::Hidden,
+            };
         }
+        if let (Some(allowed), Some(id)) = (&grant.allowed, target.id) {
+            grant.needs_pull = !self.renew(store, allowed, &allowance.user, id).await;
+        }
+        AuthDecision::Allowed(allowance)
     }
 
     /// Looks up the user of credentials, independently of any repository.
     pub(super) async fn authenticate(&self, credentials: &ClientCredentials) -> AuthDecision {
         match (&self.upstreams, credentials) {
-            (None, _) => self.decide(Vec::new(), None, Some(credentials), false).await,
+            (None, _) => {
+                let credentials = Some(credentials);
+                let url = self.url_with(&[], credentials);
+                // Only reads are limited by address.
+                let address = std::net::Ipv4Addr::UNSPECIFIED.into();
+                self.decide(&Question { url, repository: None, access: None, credentials, address })
+                    .await
+            }
             (Some(_), ClientCredentials::Http { .. }) => AuthDecision::Hidden,
             (Some(_), ClientCredentials::Ssh(_)) => AuthDecision::Unauthenticated,
         }
     }
 
-    async fn decide<'a>(
-        &self,
-        mut query: Vec<(&'a str, &'a str)>,
-        repository: Option<RepositoryId>,
-        credentials: Option<&'a ClientCredentials>,
-        is_read: bool,
-    ) -> AuthDecision {
-        if let Some(identity) = ssh_identity(credentials) {
-            query.extend(identity.forge_parameters());
+    /// Records that a pull has followed the upstream's allowance, and found the same repository.
+    pub(crate) async fn confirm(&self, allowance: &Allowance, id: RepositoryId) {
+        let allowed = allowance.upstream.as_ref().and_then(|grant| grant.allowed.as_ref());
+        if let (Some(store), Some(allowed)) = (&self.store, allowed) {
+            store.allow(allowed, &allowance.user, id, self.grace).await;
         }
-        let key = cache_key(&query, repository, credentials);
-        self.cached_or(key, is_read, self.request_decision(&query, credentials)).await
     }
 
-    /// `request` gives `None` if the forge is down.
-    async fn cached_or(
+    /// Begins a request for `path` below the upstream that has accepted these credentials.
+    pub(crate) fn relay(
         &self,
-        key: CacheKey,
-        is_read: bool,
-        request: impl Future<Output = Option<AuthDecision>>,
-    ) -> AuthDecision {
-        if let Some(cached) = self.cached(&key, Instant::now()) {
+        grant: &UpstreamGrant,
+        credentials: Option<&ClientCredentials>,
+        method: Method,
+        path: &str,
+    ) -> Option<RequestBuilder> {
+        grant.allowed.as_ref().filter(|allowed| allowed.login == Login::of(credentials))?;
+        let request = self.http.request(method, format!("{}{path}", grant.relay_url.as_ref()?));
+        Some(match credentials.and_then(ClientCredentials::header) {
+            Some(header) => request.header(reqwest::header::AUTHORIZATION, header),
+            None => request,
+        })
+    }
+
+    /// Drops the cached decisions for credentials that the forge has rejected since.
+    pub(crate) fn forget(&self, credentials: Option<&ClientCredentials>) {
+        let digest = cache_key("", None, credentials).credentials;
+        self.cache.lock().retain(|key, _| key.credentials != digest);
+    }
+
+    fn url_with(&self, query: &[(&str, &str)], credentials: Option<&ClientCredentials>) -> Url {
+        let mut url = self.url.clone();
+        let key = ssh_identity(credentials).map(|identity| identity.forge_parameters());
+        for (name, value) in query.iter().chain(key.iter().flatten()) {
+            url.query_pairs_mut().append_pair(name, value);
+        }
+        url
+    }
+
+    async fn decide(&self, question: &Question<'_>) -> AuthDecision {
+        let Question { url, repository, access, credentials, address } = question;
+        // An upstream knows no IDs, so the creation of its mirror needs no new decision.
+        let key = cache_key(url.as_str(), repository.filter(|_| !self.is_upstream()), *credentials);
+        let asked_at = Instant::now();
+        if let Some(cached) = self.cached(&key, asked_at) {
             return cached;
         }
-        match request.await {
-            None => self.within_grace(&key, Instant::now()).unwrap_or(AuthDecision::Unavailable),
-            // An outage is not cached, so that access resumes as soon as the forge does.
-            Some(AuthDecision::Unavailable) => AuthDecision::Unavailable,
-            Some(decision) => {
-                if decision == AuthDecision::Unauthenticated {
-                    self.end_grace(key.credentials);
+        let login = Login::of(*credentials);
+        let may_compare =
+            || !login.is_guessable || self.passwords.allows_lookup(*address, &login.unkeyed());
+        let reply = match &self.store {
+            Some(store) if self.is_upstream() && credentials.is_some() => {
+                if !may_compare() {
+                    return AuthDecision::Unavailable;
                 }
-                let has_grace = is_read && matches!(decision, AuthDecision::Allowed(_));
-                let grace = if has_grace { self.grace } else { Duration::ZERO };
-                self.cache_decision(key, &decision, grace, Instant::now());
+                self.logins.limit(store, login, *address, self.ask(question, *credentials)).await
+            }
+            _ => self.ask(question, *credentials).await,
+        };
+        let allowed = Allowed { login, question: url.to_string(), asked_at };
+        let read = repository.filter(|_| *access == Some(Access::Read));
+        let decision = match reply {
+            Reply::Advertised(location) => {
+                let relay_url = location.as_str().rsplit_once("/info/refs?");
+                let relay_url = relay_url.map(|(repository, _)| repository.to_owned());
+                let grant = UpstreamGrant { allowed: Some(allowed), relay_url, needs_pull: true };
+                let allowance = self.user_of(*credentials).as_str().into();
+                AuthDecision::Allowed(Allowance { upstream: Some(grant.into()), ..allowance })
+            }
+            // An outage is not cached, so that access resumes as soon as the forge does.
+            Reply::Decided(AuthDecision::Unavailable) => return AuthDecision::Unavailable,
+            Reply::Decided(decision) => {
+                self.record(&decision, &allowed, read, credentials.is_none()).await;
                 decision
             }
+            Reply::Down | Reply::Limited => {
+                let Some(id) = read.filter(|_| !self.grace.is_zero() && may_compare()) else {
+                    return AuthDecision::Unavailable;
+                };
+                let is_limited = reply == Reply::Limited && credentials.is_some();
+                let Some(decision) = self.within_grace(question, &allowed, id, is_limited).await
+                else {
+                    return AuthDecision::Unavailable;
+                };
+                // So that not every request waits for a forge that hangs.
+                let ttl = asked_at.elapsed().max(Duration::from_secs(1)).min(self.cache_ttl);
+                self.cache_decision(key, &decision, Instant::now() + ttl);
+                return decision;
+            }
+        };
+        self.cache_decision(key, &decision, Instant::now() + self.cache_ttl);
+        decision
+    }
+
+    async fn ask(&self, question: &Question<'_>, credentials: Option<&ClientCredentials>) -> Reply {
+        let Question { url, access, .. } = question;
+        if self.is_upstream() {
+            return replies::request_advertisement(&self.http, url, credentials).await;
+        }
+        replies::request_decision(&self.http, url, access.is_some(), credentials).await
+    }
+
+    /// Stores a denial, or an allowed read of the repository `read`.
+    async fn record(
+        &self,
+        decision: &AuthDecision,
+        request: &Allowed,
+        read: Option<RepositoryId>,
+        is_anonymous: bool,
+    ) {
+        let Some(store) = &self.store else { return };
+        match (decision, read) {
+            // Git begins every fetch without credentials, so that 401 concerns one repository.
+            (AuthDecision::Unauthenticated, _) if !is_anonymous => {
+                store.deny(request.login, None).await;
+            }
+            (_, None) => {}
+            (AuthDecision::Allowed(Allowance { user, .. }), Some(id)) => {
+                if !self.renew(store, request, user, id).await {
+                    store.allow(request, user, id, self.grace).await;
+                }
+            }
+            (_, Some(id)) => store.deny(request.login, Some(id)).await,
         }
     }
 
-    async fn request_advertisement(
-        &self,
-        url: &str,
-        credentials: Option<&ClientCredentials>,
-    ) -> Option<AuthDecision> {
-        // In this version, the forge lists no refs.
-        let request = self.http.get(url).header("git-protocol", "version=2");
-        let response = send(request, credentials).await?;
-        if is_from_firewall(&response) {
-            return Some(AuthDecision::Unavailable);
+    /// Returns whether the client is a recorded reader.
+    async fn renew(&self, store: &Store, allowed: &Allowed, user: &str, id: RepositoryId) -> bool {
+        let Some(standing) = store.standing(allowed.login, &allowed.question, id).await else {
+            return false;
+        };
+        let renewal = match self.grace {
+            Duration::ZERO => RENEWAL_WITHOUT_GRACE,
+            grace => RENEWAL.min(grace / 20),
+        };
+        if standing.age_ms.to_duration() > allowed.asked_at.elapsed() + renewal {
+            store.allow(allowed, user, id, self.grace).await;
         }
-        let status = response.status();
-        let media = response.headers().get(CONTENT_TYPE).and_then(|value| value.to_str().ok());
-        let is_advertisement = media.is_some_and(|media| media.starts_with(ADVERTISEMENT_TYPE));
-        Some(match status {
-            StatusCode::OK if is_advertisement => {
-                let allowance = self.user_of(credentials).as_str().into();
-                AuthDecision::Allowed(Allowance { is_by_upstream: true, ..allowance })
-            }
-            StatusCode::TOO_MANY_REQUESTS => AuthDecision::Unavailable,
-            StatusCode::UNAUTHORIZED => AuthDecision::Unauthenticated,
-            _ => AuthDecision::Hidden,
-        })
+        true
+    }
+
+    /// A 429 for the client's credentials is an outage only if the forge limits everyone.
+    async fn within_grace(
+        &self,
+        question: &Question<'_>,
+        request: &Allowed,
+        id: RepositoryId,
+        is_limited: bool,
+    ) -> Option<AuthDecision> {
+        let standing = self.store.as_ref()?.standing(request.login, &request.question, id).await?;
+        if standing.age_ms.to_duration() >= self.grace
+            || (is_limited
+                && !matches!(self.ask(question, None).await, Reply::Limited | Reply::Down))
+        {
+            return None;
+        }
+        let grant = UpstreamGrant { allowed: None, relay_url: None, needs_pull: false };
+        let upstream = self.is_upstream().then(|| grant.into());
+        Some(AuthDecision::Allowed(Allowance { upstream, ..standing.user_name.as_str().into() }))
     }
 
     /// The forge names no user, and quotas must still tell its clients apart.
@@ -231,152 +401,30 @@ impl ForgeAuthorizer {
         }
     }
 
-    async fn request_decision(
-        &self,
-        query: &[(&str, &str)],
-        credentials: Option<&ClientCredentials>,
-    ) -> Option<AuthDecision> {
-        let response = send(self.http.get(self.url.clone()).query(query), credentials).await?;
-        if is_from_firewall(&response) {
-            return Some(AuthDecision::Unavailable);
-        }
-        Some(match ssh_identity(credentials) {
-            Some(identity) => decision_for_ssh_key(&response, identity.fingerprint()),
-            // A forge may require a repository. Retrying would not help.
-            None if query.is_empty() && response.status() == StatusCode::BAD_REQUEST => {
-                AuthDecision::Hidden
-            }
-            None => decision_for_status(response.status(), response.headers().get(USER_HEADER)),
-        })
-    }
-
     fn cached(&self, key: &CacheKey, now: Instant) -> Option<AuthDecision> {
         let mut cache = self.cache.lock();
         let cached = cache.get(key).filter(|cached| cached.expires_at > now)?;
         Some(cached.decision.clone())
     }
 
-    fn cache_decision(
-        &self,
-        key: CacheKey,
-        decision: &AuthDecision,
-        grace: Duration,
-        now: Instant,
-    ) {
-        let decision = decision.clone();
-        let cached =
-            CachedDecision { decision, expires_at: now + self.cache_ttl, grace_until: now + grace };
-        self.cache.lock().insert(key, cached);
-    }
-
-    /// Credentials that the forge no longer knows have no grace for any repository.
-    fn end_grace(&self, credentials: blake3::Hash) {
-        // Git begins every fetch without credentials.
-        if self.grace.is_zero() || credentials == blake3::hash(b"") {
-            return;
-        }
-        let mut cache = self.cache.lock();
-        for (_, cached) in cache.iter_mut().filter(|(key, _)| key.credentials == credentials) {
-            cached.grace_until = Instant::now();
-        }
-    }
-
-    /// Also caches the decision again, so that not every request waits for a forge that hangs.
-    fn within_grace(&self, key: &CacheKey, now: Instant) -> Option<AuthDecision> {
-        let mut cache = self.cache.lock();
-        let cached = cache.get_mut(key).filter(|cached| cached.grace_until > now)?;
-        cached.expires_at = cached.grace_until.min(now + self.cache_ttl);
-        Some(cached.decision.clone())
-    }
-}
-
-/// Returns `None` if the forge is down. A status that a client can provoke, such as 429, is not.
-async fn send(
-    mut request: reqwest::RequestBuilder,
-    credentials: Option<&ClientCredentials>,
-) -> Option<reqwest::Response> {
-    if let Some(ClientCredentials::Http { header, .. }) = credentials {
-        request = request.header(AUTHORIZATION, header);
-    }
-    let result = request.send().await.and_then(|response| {
-        if response.status().is_server_error() { response.error_for_status() } else { Ok(response) }
-    });
-    let log = |error: reqwest::Error| {
-        tracing::warn!(error = with_causes(&error.without_url()), "authorizer request failed");
-    };
-    result.map_err(log).ok()
-}
-
-/// Whether the request never reached the forge, so that the status is no decision: a challenge may
-/// come as 403, or even as 202. A client can provoke this, so it starts no grace period.
-fn is_from_firewall(response: &reqwest::Response) -> bool {
-    let status = response.status();
-    let header = FIREWALL_HEADERS.into_iter().find(|name| response.headers().contains_key(*name));
-    let is_blocked = header.is_some() || status == StatusCode::PROXY_AUTHENTICATION_REQUIRED;
-    if is_blocked {
-        tracing::warn!(%status, header, "a firewall or proxy blocked the authorizer request");
-    }
-    is_blocked
-}
-
-fn decision_for_ssh_key(response: &reqwest::Response, fingerprint: &str) -> AuthDecision {
-    let status = response.status();
-    let headers = response.headers();
-    let user = headers.get(USER_HEADER).filter(|user| !user.is_empty());
-    let confirmed =
-        user.is_some() && headers.get(SSH_KEY_HEADER).is_some_and(|key| key == fingerprint);
-    // A forge without SSH support may also reject a lookup because it names no repository.
-    if (status.is_success() && !confirmed) || status == StatusCode::BAD_REQUEST {
-        return AuthDecision::Unauthenticated;
-    }
-    decision_for_status(status, user)
-}
-
-fn decision_for_status(status: StatusCode, user: Option<&HeaderValue>) -> AuthDecision {
-    match status {
-        StatusCode::UNAUTHORIZED => AuthDecision::Unauthenticated,
-        StatusCode::FORBIDDEN | StatusCode::NOT_FOUND => AuthDecision::Hidden,
-        status if status.is_success() => {
-            let user =
-                user.map_or("forge user".into(), |name| String::from_utf8_lossy(name.as_bytes()));
-            let user: String = user.chars().take(MAX_USER_CHARS).collect();
-            // The audit log and branch rules would take the client for an admin.
-            if user == Operator::LOCAL {
-                tracing::warn!(user, "authorizer named a reserved user");
-                return AuthDecision::Hidden;
-            }
-            AuthDecision::Allowed(user.as_str().into())
-        }
-        status => {
-            tracing::warn!(%status, "authorizer returned an unexpected status");
-            AuthDecision::Unavailable
-        }
+    fn cache_decision(&self, key: CacheKey, decision: &AuthDecision, expires_at: Instant) {
+        self.cache.lock().insert(key, CachedDecision { decision: decision.clone(), expires_at });
     }
 }
 
 fn cache_key(
-    query: &[(&str, &str)],
+    url: &str,
     repository: Option<RepositoryId>,
     credentials: Option<&ClientCredentials>,
 ) -> CacheKey {
-    let mut hasher = blake3::Hasher::new();
-    let id = repository.map(|id| id.0.to_string()).unwrap_or_default();
-    let header = match credentials {
-        Some(ClientCredentials::Http { header, .. }) => header.as_str(),
-        Some(ClientCredentials::Ssh(_)) | None => "",
-    };
-    let parameters = query.iter().flat_map(|(name, value)| [*name, *value]);
-
-    // Length prefixes keep one field from passing as the start of the next.
-    for field in [id.as_str()].into_iter().chain(parameters) {
-        hasher.update(&field.len().to_le_bytes());
-        hasher.update(field.as_bytes());
-    }
-    CacheKey { credentials: blake3::hash(header.as_bytes()), request: hasher.finalize() }
+    let header = credentials.and_then(ClientCredentials::header).unwrap_or_default();
+    let request = blake3::hash(format!("{repository:?} {url}").as_bytes());
+    CacheKey { credentials: blake3::hash(header.as_bytes()), request }
 }
 
 #[cfg(test)]
 mod tests {
+    use super::replies::{USER_HEADER, decision_for_status};
     use super::*;
     use crate::authorize::Authorizer;
     use crate::authorize::tokens::tests::ADDRESS;
@@ -384,9 +432,12 @@ mod tests {
     use axum::extract::{Query, State};
     use axum::http::HeaderMap;
     use axum::routing::get;
+    use reqwest::StatusCode;
+    use reqwest::header::HeaderValue;
     use std::collections::HashMap;
     use std::sync::Arc;
     use std::sync::atomic::{AtomicU32, Ordering};
+    use trued_model::operator::Operator;
     use trued_runtime::shutdown::Shutdown;
 
     async fn handler(
@@ -431,10 +482,10 @@ mod tests {
     fn decision_in_use_survives_a_flood_but_still_expires() {
         let ttl = Duration::from_secs(5);
         let forge = ForgeAuthorizer::new("http://forge/", &TrustedRoots::default(), ttl).unwrap();
-        let key = |number: usize| cache_key(&[("number", &number.to_string())], None, None);
+        let key = |number: usize| cache_key(&number.to_string(), None, None);
         let now = Instant::now();
         for number in 0..=MAX_CACHE_ENTRIES {
-            forge.cache_decision(key(number), &AuthDecision::Hidden, Duration::ZERO, now);
+            forge.cache_decision(key(number), &AuthDecision::Hidden, now + ttl);
             assert!(forge.cached(&key(0), now + ttl / 2).is_some());
         }
         assert_eq!(forge.cached(&key(1), now), None);
@@ -447,20 +498,21 @@ mod tests {
         let (request_count, forge) = forge(&shutdown, Duration::from_mins(1)).await;
         let credentials = ClientCredentials::parse("Bearer x").unwrap();
         for _ in 0..3 {
-            let decision = forge.authorize(Access::Read, target("a b/ü"), Some(&credentials)).await;
+            let decision =
+                forge.authorize(Access::Read, target("a b/ü"), Some(&credentials), ADDRESS).await;
             assert_eq!(decision, AuthDecision::Allowed("alice".into()));
         }
         assert_eq!(request_count.load(Ordering::Relaxed), 1);
         assert_eq!(
-            forge.authorize(Access::Write, target("a b/ü"), Some(&credentials)).await,
+            forge.authorize(Access::Write, target("a b/ü"), Some(&credentials), ADDRESS).await,
             AuthDecision::Hidden
         );
         assert_eq!(
-            forge.authorize(Access::Read, target("a b/ü"), None).await,
+            forge.authorize(Access::Read, target("a b/ü"), None, ADDRESS).await,
             AuthDecision::Unauthenticated
         );
         let renamed = AuthTarget { name: "a b/ü", id: Some(RepositoryId(2)) };
-        forge.authorize(Access::Read, renamed, Some(&credentials)).await;
+        forge.authorize(Access::Read, renamed, Some(&credentials), ADDRESS).await;
         assert_eq!(request_count.load(Ordering::Relaxed), 4);
     }
 
@@ -483,7 +535,7 @@ mod tests {
         let credentials = ClientCredentials::parse("Bearer x").unwrap();
         for _ in 0..2 {
             assert_eq!(
-                forge.authorize(Access::Read, target("broken"), Some(&credentials)).await,
+                forge.authorize(Access::Read, target("broken"), Some(&credentials), ADDRESS).await,
                 AuthDecision::Unavailable
             );
         }
@@ -507,7 +559,8 @@ mod tests {
             (TrustedRoots::default(), AuthDecision::Unavailable),
         ] {
             let forge = ForgeAuthorizer::new(&url, &roots, Duration::ZERO).unwrap();
-            let decision = forge.authorize(Access::Read, target("a b/ü"), Some(&credentials)).await;
+            let decision =
+                forge.authorize(Access::Read, target("a b/ü"), Some(&credentials), ADDRESS).await;
             assert_eq!(decision, expected);
         }
         assert_eq!(request_count.load(Ordering::Relaxed), 1);
@@ -531,8 +584,9 @@ mod tests {
             let url = format!("http://{address}/");
             let forge =
                 ForgeAuthorizer::new(&url, &TrustedRoots::default(), Duration::ZERO).unwrap();
-            assert_eq!(forge.authorize(Access::Read, target("a"), None).await, expected);
-            assert_eq!(forge.request_advertisement(&url, None).await, Some(expected));
+            assert_eq!(forge.authorize(Access::Read, target("a"), None, ADDRESS).await, expected);
+            let reply = replies::request_advertisement(&forge.http, &forge.url, None).await;
+            assert_eq!(reply, Reply::Decided(expected));
         }
     }
 }

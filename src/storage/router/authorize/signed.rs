@@ -43,7 +43,7 @@ impl Authorizer {
             expires_at: identity.expires_at,
             basis: identity.basis(name),
         }));
-        let allowance = Allowance { user: identity.user, refs, signed, is_by_upstream: false };
+        let allowance = Allowance { user: identity.user, refs, signed, upstream: None };
         self.compare_access(access, granted, allowance)
     }
 

@@ -274,7 +274,7 @@ impl Authorizer {
         }
         let Some(forge) = &self.forge else { return AuthDecision::Unauthenticated };
         let credentials = ClientCredentials::Ssh(Arc::clone(identity));
-        self.authorize_by_forge(forge, access, target, Some(&credentials)).await
+        self.authorize_by_forge(forge, access, target, Some(&credentials), address).await
     }
 
     async fn ssh_trust_lists(&self) -> Arc<TrustLists> {

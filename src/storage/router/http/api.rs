@@ -136,6 +136,11 @@ async fn serve(
     match route.action {
         Action::Repository(access, ref handler) | Action::Name(access, ref handler) => {
             let is_write = method != Method::GET;
+            let effect = match is_write {
+                true => Effect::Writes,
+                false if request.is_pinned(&route.path) => Effect::ReadsObjects,
+                false => Effect::Reads,
+            };
             let run = move |session: ContentSession| async move {
                 if !session.exists() && matches!(route.action, Action::Repository(..)) {
                     return Err(ContentError::Git(GitError::NotFound));
@@ -143,7 +148,7 @@ async fn serve(
                 inputs::check(&route.request, &request)?;
                 handler(Context::new(&route.request, session, request, body)).await
             };
-            call(frontend, caller, name, access, is_write, run).await
+            call(frontend, caller, name, access, effect, run).await
         }
         Action::CreateRepository => {
             repositories::create(frontend, caller, route, &name, request, body).await
@@ -156,13 +161,21 @@ async fn serve(
     }
 }
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Effect {
+    Writes,
+    Reads,
+    /// Reads without depending on any ref.
+    ReadsObjects,
+}
+
 /// Runs `operation` in the Git service, if the caller has `access` to the repository `name`.
 async fn call<Work>(
     frontend: &HttpFrontend,
     caller: Caller,
     name: String,
     access: Access,
-    is_write: bool,
+    effect: Effect,
     operation: impl FnOnce(ContentSession) -> Work + Send + 'static,
 ) -> Result<Reply, ContentError>
 where
@@ -196,7 +209,12 @@ where
         connection,
         protocol: None,
         route_override,
-        call: GitCall::Content(ContentCall { access, is_write, run: Box::new(run) }),
+        call: GitCall::Content(ContentCall {
+            access,
+            is_write: effect == Effect::Writes,
+            is_pinned: effect == Effect::ReadsObjects,
+            run: Box::new(run),
+        }),
     };
     let GitResponse { head, body, warning, .. } = frontend.service.clone().oneshot(request).await?;
     let mut head = head.ok_or_else(errors::unexpected_answer)?;

@@ -66,6 +66,8 @@ pub struct ContentCall {
     pub access: Access,
     /// Whether it changes anything. A fork does, with only read access to its source.
     pub is_write: bool,
+    /// Whether it names its objects by their full IDs, so that no ref affects the result.
+    pub is_pinned: bool,
     /// Runs once the client is authorized. It must reserve the memory of a large response.
     pub run: Handler,
 }

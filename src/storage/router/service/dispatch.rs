@@ -17,24 +17,47 @@ pub(super) async fn dispatch(
     backend: Arc<Backend>,
     mut request: AuthorizedRequest,
 ) -> Result<GitResponse, Rejection> {
-    let AuthorizedRequest { context, route, prefix, call, .. } = &mut request;
-    if let Some(prefix) = prefix {
-        *route = Ok(backend.create_mirror(context, prefix).await?);
+    let awaited = await_mirror(&backend, &mut request).await;
+    let AuthorizedRequest { context, route, call, is_upstream_only, .. } = &mut request;
+    let has_copy = awaited.is_ok() && matches!(route, Ok(Some(_)));
+    // A mirror that is behind still has most LFS objects, and relays only the others.
+    let suffices = has_copy && (awaited == Ok(None) || matches!(call, GitCall::Lfs(_)));
+    if !suffices && call.is_relayable() && context.can_relay() {
+        match backend.relay(context, call).await {
+            Ok(response) => {
+                if *is_upstream_only && matches!(call, GitCall::AdvertiseFetch) {
+                    backend.record_relay(context).await;
+                }
+                return Ok(response);
+            }
+            Err(error) if !has_copy || error == GitError::NotFound => return Err(error.into()),
+            Err(error) => tracing::warn!(%error, "cannot relay a read of a mirror"),
+        }
     }
-    let need = match call {
-        GitCall::Read { service: ReadService::UploadPack, .. } | GitCall::Lfs(_) => Need::FollowUp,
-        _ => Need::Fresh,
-    };
-    let mut warning = None;
-    if call.access() == Access::Read
-        && let Ok(Some(route)) = route
-    {
-        let awaited = backend.await_pull(context, Arc::clone(route), need).await?;
-        *route = awaited.route;
-        warning = awaited.warning;
-    }
+    let warning = awaited?;
     let response = serve(backend, request).await?;
     Ok(GitResponse { warning, ..response })
+}
+
+/// Creates or awaits a mirror that the request reads. Returns a warning if the mirror is behind.
+async fn await_mirror(
+    backend: &Backend,
+    request: &mut AuthorizedRequest,
+) -> Result<Option<String>, GitError> {
+    let AuthorizedRequest { context, route, prefix, call, .. } = request;
+    if let Some(prefix) = prefix {
+        *route = Ok(backend.find_or_create_mirror(context, prefix).await?);
+    }
+    let (Access::Read, Ok(Some(route))) = (call.access(), route) else { return Ok(None) };
+    let need = match call {
+        GitCall::Read { service: ReadService::UploadPack, .. } | GitCall::Lfs(_) => Need::FollowUp,
+        GitCall::Content(call) if call.is_pinned => Need::Any,
+        _ => Need::Fresh,
+    };
+    let can_relay = call.is_relayable() && context.can_relay();
+    let awaited = backend.await_pull(context, Arc::clone(route), need, can_relay).await?;
+    *route = awaited.route;
+    Ok(awaited.warning)
 }
 
 async fn serve(

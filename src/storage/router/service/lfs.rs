@@ -11,6 +11,7 @@ use lookup::Availability;
 use objects::{RepositoryObjects, permit};
 use percent_encoding::utf8_percent_encode;
 use serde_json::{Value, json};
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 use trued_db::DatabaseError;
@@ -84,8 +85,21 @@ impl Backend {
         request: LfsRequest,
     ) -> Result<GitResponse, GitError> {
         let LfsRequest { base_url, call, .. } = request;
-        let lfs = self.lfs.as_deref().ok_or(LfsError::Off)?;
-        let store = lfs.store(&self.creator.database).await?;
+        let found = match self.lfs.as_deref() {
+            Some(lfs) => lfs.store(&self.creator.database).await.map(|store| (lfs, store)),
+            None => Err(LfsError::Off),
+        };
+        let (lfs, store) = match found {
+            Ok(found) => found,
+            Err(error) => {
+                return match call {
+                    LfsCall::Batch(Access::Read, objects) if context.can_relay() => {
+                        self.relay_lfs(context, &objects).await
+                    }
+                    _ => Err(error.into()),
+                };
+            }
+        };
         if base_url.is_empty() {
             let message = "this server has no URL for Git LFS; its operator must set router.url";
             return Err(GitError::Forbidden(message.to_owned()));
@@ -132,6 +146,10 @@ impl Backend {
                 {
                     permit(&self.creator.database, LfsWrite::Add, route.id).await?;
                 }
+                let relayed = self.relay_missing(context, access, &objects).await;
+                let entry = |found: (LfsObject, Availability)| {
+                    relayed.get(&found.0.oid.to_string()).cloned().unwrap_or_else(|| entry(found))
+                };
                 let objects: Vec<Value> = objects.into_iter().map(entry).collect();
                 json!({ "transfer": "basic", "objects": objects })
             }
@@ -153,6 +171,26 @@ impl Backend {
         // The spare capacity of the string would not be charged.
         let body = response.to_string().into_bytes().into_boxed_slice();
         Ok(GitResponse::buffered(body.into()))
+    }
+
+    /// Returns the upstream's entries, by object ID, for the objects that a mirror lacks.
+    async fn relay_missing(
+        &self,
+        context: &RequestContext,
+        access: Access,
+        objects: &[(LfsObject, Availability)],
+    ) -> HashMap<String, Value> {
+        let missing: Vec<_> = objects
+            .iter()
+            .filter(|(_, found)| matches!(found, Availability::Absent | Availability::Damaged))
+            .map(|(object, _)| *object)
+            .collect();
+        if access != Access::Read || missing.is_empty() || !context.can_relay() {
+            return HashMap::new();
+        }
+        let entries = self.relay_batch(context, &missing).await.unwrap_or_default();
+        let keyed = |entry: Value| Some((entry.get("oid")?.as_str()?.to_owned(), entry));
+        entries.into_iter().filter_map(keyed).collect()
     }
 
     /// Streams one of the repository's own objects from `offset`.

@@ -166,9 +166,10 @@ impl RepositoryLister {
         match self.authorizer.authorize(Access::Admin, target, Some(credentials), address).await {
             AuthDecision::Allowed(_) => Ok(Some(owners::usage(&self.database, owner).await?)),
             AuthDecision::Unavailable => Err(authorizer_unavailable()),
-            AuthDecision::Hidden | AuthDecision::ReadOnly | AuthDecision::Unauthenticated => {
-                Ok(None)
-            }
+            AuthDecision::Hidden
+            | AuthDecision::UpstreamOnly(_)
+            | AuthDecision::ReadOnly
+            | AuthDecision::Unauthenticated => Ok(None),
         }
     }
 
@@ -193,7 +194,7 @@ impl RepositoryLister {
     ) -> Result<String, ContentError> {
         match self.authorizer.identify(credentials, address).await {
             AuthDecision::Allowed(allowance) => Ok(allowance.user),
-            AuthDecision::Hidden | AuthDecision::ReadOnly => {
+            AuthDecision::Hidden | AuthDecision::UpstreamOnly(_) | AuthDecision::ReadOnly => {
                 let message = "the external authorizer names no user without a repository";
                 Err(GitError::Forbidden(message.to_owned()).into())
             }
@@ -361,7 +362,9 @@ impl RepositoryLister {
         let credentials = request.credentials.as_ref();
         match self.authorizer.authorize(Access::Read, target, credentials, request.address).await {
             AuthDecision::Allowed(_) => Ok(true),
-            AuthDecision::Hidden | AuthDecision::ReadOnly => Ok(false),
+            AuthDecision::Hidden | AuthDecision::UpstreamOnly(_) | AuthDecision::ReadOnly => {
+                Ok(false)
+            }
             AuthDecision::Unauthenticated => Err(GitError::Unauthenticated.into()),
             AuthDecision::Unavailable => Err(authorizer_unavailable()),
         }

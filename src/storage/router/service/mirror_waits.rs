@@ -1,22 +1,20 @@
 //! Lets the clients that wait for one mirror or one name share their queries.
 
-use std::hash::Hash;
-use std::sync::Arc;
 use std::time::Duration;
 
-use hashlink::LruCache;
-use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 use trued_model::Timestamp;
 use trued_model::id::RepositoryId;
 use trued_model::mirror::PullState;
+use trued_runtime::fair_share::FairSemaphore;
+
+use crate::turns::Turns;
 
 /// A database that takes longer counts as down, as for a route.
 pub(super) const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
-/// Mirrors or names that clients wait for at once. Beyond it, they merely share less.
-const MAX_SHARED: usize = 10_000;
-/// Takes about 15 MB. A reader who is forgotten needs one more pull.
-const MAX_READERS: usize = 100_000;
+/// Relays that one router runs at once, so that a burst of clones cannot all go to the forge.
+const MAX_RELAYS: usize = 16;
+const MAX_WAITING_RELAYS: usize = 1_000;
 
 /// What the clients of one router share while they wait.
 #[derive(Debug)]
@@ -24,11 +22,8 @@ pub(crate) struct MirrorWaits {
     pub(super) pulls: Turns<RepositoryId, Watch>,
     /// When the database was last asked for the answer.
     pub(super) names: Turns<String, Option<Instant>>,
-    /// The users of an upstream whom a pull has shown to be readers of the mirror's data.
-    pub(super) readers: Mutex<LruCache<(RepositoryId, String), ()>>,
+    pub(super) relays: FairSemaphore,
 }
-
-type Turns<Key, Value> = Mutex<LruCache<Key, Arc<tokio::sync::Mutex<Value>>>>;
 
 #[derive(Debug, Default)]
 pub(super) struct Watch {
@@ -43,21 +38,11 @@ pub(super) struct Watch {
 impl Default for MirrorWaits {
     fn default() -> Self {
         Self {
-            pulls: LruCache::new(MAX_SHARED).into(),
-            names: LruCache::new(MAX_SHARED).into(),
-            readers: LruCache::new(MAX_READERS).into(),
+            pulls: Turns::default(),
+            names: Turns::default(),
+            relays: FairSemaphore::new("relays to the upstream", MAX_RELAYS, MAX_WAITING_RELAYS),
         }
     }
-}
-
-pub(super) fn shared<Key: Hash + Eq + Clone, Value: Default>(
-    turns: &Turns<Key, Value>,
-    key: &Key,
-) -> Arc<tokio::sync::Mutex<Value>> {
-    let mut turns = turns.lock();
-    let value = turns.get(key).cloned().unwrap_or_default();
-    turns.insert(key.clone(), Arc::clone(&value));
-    value
 }
 
 impl Watch {

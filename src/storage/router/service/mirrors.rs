@@ -8,21 +8,23 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use trued_db::serving::routing::Route;
-use trued_db::storage::mirrors::{lookups, reads};
-use trued_model::Timestamp;
+use trued_db::storage::mirrors::{holds, lookups, prefixes, reads};
 use trued_model::goal::GoalEvent;
 use trued_model::id::RepositoryId;
 use trued_model::mirror::{MirrorSettings, MirroredPrefix, PullState, ReadStep, WAIT_LIMIT};
+use trued_model::permissions::ANONYMOUS_USER;
 use trued_model::refusal::{Refusal, RefusalKind};
 use trued_model::wire::content::{Answer, ContentQuery, Page};
+use trued_model::{Millis, Timestamp};
 use trued_replication::content::query_any;
 use trued_replication::creation::CreateRequest;
 use trued_replication::push::AccessCheck as _;
 
 use super::context::RequestContext;
 use super::error::LOOKUP_FAILED_MESSAGE;
-use super::mirror_waits::{QUERY_TIMEOUT, Watch, shared};
+use super::mirror_waits::{QUERY_TIMEOUT, Watch};
 use super::{Backend, GitError};
+use crate::authorize::{Access, AuthTarget};
 
 /// Time between looks at a mirror or a lookup, however many clients wait for it.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -32,13 +34,16 @@ const FOLLOW_UP_SLACK: Duration = Duration::from_secs(30);
 /// How new the data of a read must be.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Need {
+    /// Of any pull, because the request names objects by their IDs.
+    Any,
     /// Within the mirror's limit.
     Fresh,
     /// The request continues a fetch.
     FollowUp,
     /// As new as the request, if the mirror has a limit, because it lacks what the client wants.
     Latest,
-    /// Only the upstream has allowed the client, which has not read this mirror before.
+    /// As new as the request, because only the upstream has allowed the client, which is no
+    /// recorded reader. Only a pull notices if another repository has taken the upstream's name.
     FirstRead,
 }
 
@@ -56,16 +61,26 @@ impl Backend {
         context: &RequestContext,
         route: Arc<Route>,
         need: Need,
+        can_relay: bool,
     ) -> Result<Awaited, GitError> {
         if !route.is_mirror {
             return Ok(Awaited { route, warning: None });
         }
-        let readers = &self.mirror_waits.readers;
-        let allowance = context.claim.granted.get().filter(|allowance| allowance.is_by_upstream);
-        let reader = allowance.map(|allowance| (route.id, allowance.user.clone()));
-        let new_reader = reader.filter(|reader| readers.lock().get(reader).is_none());
-        let need = if new_reader.is_some() { Need::FirstRead } else { need };
-        let (step, is_current) = self.follow_pulls(&route, need, context.arrived).await;
+        // A later wait of the same request follows the pull that the first one needed.
+        let is_new =
+            need != Need::Latest && context.upstream_grant().is_some_and(|grant| grant.needs_pull);
+        let need = if is_new { Need::FirstRead } else { need };
+        let (step, state) = self.follow_pulls(&route, need, context.arrived, can_relay).await;
+        let is_current = state.is_some();
+        if context.upstream_grant().is_none()
+            && let Some(name) = state.and_then(|state| state.renamed_to)
+            && !context
+                .claim
+                .allows(Access::Read, AuthTarget { name: &name, id: Some(route.id) })
+                .await
+        {
+            return Err(GitError::NotFound);
+        }
         if is_current {
             // A pull may have found meanwhile that the upstream is another repository.
             let access = context.claim.verify(route.id, &route.name).await;
@@ -76,7 +91,7 @@ impl Backend {
         }
         let warning = match step {
             // An upstream's fault must not count as one of this router.
-            ReadStep::Fail(reason) if need == Need::FirstRead => {
+            ReadStep::Fail(reason) | ReadStep::ServeOld(reason) if is_new => {
                 return Err(GitError::Overloaded(format!(
                     "the first read of this mirror with these credentials needs a pull: {reason}"
                 )));
@@ -92,8 +107,11 @@ impl Backend {
         if !is_current {
             return Ok(Awaited { route, warning });
         }
-        if let Some(reader) = new_reader {
-            readers.lock().insert(reader, ());
+        if is_new
+            && let Some(forge) = context.claim.authorizer.forge()
+            && let Some(allowance) = context.claim.granted.get()
+        {
+            forge.confirm(allowance, route.id).await;
         }
         let current = self.route_cache.resolve(&context.target).await.ok().flatten();
         let route = current.filter(|current| current.id == route.id).unwrap_or(route);
@@ -107,7 +125,7 @@ impl Backend {
         context: &RequestContext,
         route: &Arc<Route>,
     ) -> Result<Option<Arc<Route>>, GitError> {
-        let awaited = self.await_pull(context, Arc::clone(route), Need::Latest).await?;
+        let awaited = self.await_pull(context, Arc::clone(route), Need::Latest, false).await?;
         Ok(Some(awaited.route).filter(|current| current.refs != route.refs))
     }
 
@@ -118,38 +136,65 @@ impl Backend {
         matches!(answer.await, Some(Answer::Refs(refs)) if !refs.items.is_empty())
     }
 
-    /// Also returns whether the database has answered.
-    async fn follow_pulls(&self, route: &Route, need: Need, arrived: Instant) -> (ReadStep, bool) {
-        if route.is_fallback {
-            return (without_database(route, need), false);
+    /// Notes that the upstream has served a client who may not read its mirror.
+    pub(super) async fn record_relay(&self, context: &RequestContext) {
+        let record = holds::record_relay(&self.creator.database, context.target.bare_name());
+        if matches!(tokio::time::timeout(QUERY_TIMEOUT, record).await, Ok(Ok(true))) {
+            self.push_coordinator.reconcile_trigger.raise(GoalEvent::Requested);
         }
-        let watch = shared(&self.mirror_waits.pulls, &route.id);
+    }
+
+    /// Also returns the last state, unless the database has not answered.
+    async fn follow_pulls(
+        &self,
+        route: &Route,
+        need: Need,
+        arrived: Instant,
+        can_relay: bool,
+    ) -> (ReadStep, Option<PullState>) {
+        if route.is_fallback {
+            return (without_database(route, need), None);
+        }
+        let db = &self.creator.database;
+        let watch = self.mirror_waits.pulls.of(route.id);
         let mut since = Instant::now();
         let mut needed = None;
         loop {
             let look = async {
                 let mut watch = watch.lock().await;
-                let state = self.pull_state(&mut watch, route.id, since).await?;
-                let state = if need == Need::FirstRead { state.for_first_read() } else { state };
+                let mut state = self.pull_state(&mut watch, route.id, since).await?;
+                if need == Need::FirstRead {
+                    state.max_staleness_ms = Some(Millis::default());
+                    // It has nothing else to get, so it waits as for a mirror without data.
+                    state.is_blank |= !can_relay;
+                }
                 let needed = *needed.get_or_insert_with(|| oldest_start(&state, need, arrived));
-                let step = state.next_step(needed, arrived.elapsed());
+                // Otherwise each request of a relayed clone would wait for the first pull again.
+                let waited = arrived.elapsed();
+                let step =
+                    state.next_step(needed, if can_relay { state.awaited(waited) } else { waited });
                 // A reader who does not wait still shows that a pull is wanted.
-                if step != ReadStep::Serve && !watch.covers(needed, &state) {
-                    let db = &self.creator.database;
+                if step != ReadStep::Serve
+                    && (state.is_retry_due() || !watch.covers(needed, &state))
+                {
+                    if state.is_retry_due() {
+                        watch.query(since, reads::retry_pull(db, route.id)).await?;
+                        watch.state = None;
+                    }
                     watch.requested_at =
                         watch.query(since, reads::await_pull(db, route.id)).await?;
                     self.push_coordinator.reconcile_trigger.raise(GoalEvent::MirrorRead);
                 }
                 // The fetch's pack is where git can be told that its first request got old refs.
                 match state.next_step(state.needed(Duration::ZERO), Duration::ZERO) {
-                    old @ ReadStep::ServeOld(_) if need == Need::FollowUp => Some(old),
-                    _ => Some(step),
+                    old @ ReadStep::ServeOld(_) if need == Need::FollowUp => Some((old, state)),
+                    _ => Some((step, state)),
                 }
             };
             match look.await {
-                Some(ReadStep::Wait) => {}
-                Some(step) => return (step, true),
-                None => return (without_database(route, need), false),
+                Some((ReadStep::Wait, _)) => {}
+                Some((step, state)) => return (step, Some(state)),
+                None => return (without_database(route, need), None),
             }
             since = Instant::now();
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -173,8 +218,33 @@ impl Backend {
         watch.state.as_ref().map(|(_, state)| state.clone())
     }
 
-    /// Returns the mirror of a name that no repository had, or `None` if its upstream lacks it.
-    pub(super) async fn create_mirror(
+    /// Returns the mirror of a name that no repository had, or `None` if its upstream lacks it. A
+    /// name with capitals means the mirror in lower case, unless the upstream tells them apart.
+    pub(super) async fn find_or_create_mirror(
+        &self,
+        context: &mut RequestContext,
+        prefix: &MirroredPrefix,
+    ) -> Result<Option<Arc<Route>>, GitError> {
+        let exact = self.create_mirror(context, prefix).await;
+        if matches!(exact, Ok(Some(_))) || !context.target.name.contains(char::is_uppercase) {
+            return exact;
+        }
+        let mut lower = context.target.clone();
+        lower.name.make_ascii_lowercase();
+        let route = self.route_cache.resolve(&lower).await.ok().flatten();
+        let ignores_case = prefixes::ignores_case(&self.creator.database, &prefix.prefix).await;
+        // What the upstream has allowed under one spelling says nothing about another repository.
+        let is_same = ignores_case.unwrap_or(false) || (route.is_some() && !context.can_relay());
+        let target = AuthTarget::resolved(&lower, route.as_deref());
+        if !is_same || !context.claim.allows(Access::Read, target).await {
+            return exact;
+        }
+        context.target = lower;
+        self.create_mirror(context, prefix).await
+    }
+
+    /// Also returns `None` if the name has capitals, and the upstream ignores case.
+    async fn create_mirror(
         &self,
         context: &RequestContext,
         prefix: &MirroredPrefix,
@@ -183,7 +253,7 @@ impl Backend {
         let Some(url) = prefix.url_of(name) else { return Ok(None) };
         let settings = MirrorSettings { url, credentials: None, ..prefix.settings.clone() };
         let db = &self.creator.database;
-        let turn = shared(&self.mirror_waits.names, &name.to_owned());
+        let turn = self.mirror_waits.names.of(name.to_owned());
         let deadline = Instant::now() + WAIT_LIMIT;
         let lookup_failed = || GitError::Unavailable(LOOKUP_FAILED_MESSAGE.to_owned());
 
@@ -209,12 +279,19 @@ impl Backend {
             return Err(no_answer(error));
         }
         let Some(object_format) = answer.object_format else { return Ok(None) };
+        if name.contains(char::is_uppercase)
+            && prefixes::ignores_case(db, &prefix.prefix).await.map_err(|_| lookup_failed())?
+        {
+            return Ok(None);
+        }
 
         let request = CreateRequest {
             name,
             user: &context.client.user,
             object_format,
-            is_charged: true,
+            // An admin has chosen the names that trued's own tokens may read, and nothing could
+            // be relayed for them beyond the quota.
+            is_charged: context.upstream_grant().is_some() || context.client.user == ANONYMOUS_USER,
             reason: "mirrored on its first read",
             mirror: Some(&settings),
         };
@@ -225,8 +302,10 @@ impl Backend {
 
 fn oldest_start(state: &PullState, need: Need, arrived: Instant) -> Timestamp {
     match need {
+        Need::Any => Timestamp::EPOCH,
+        Need::FirstRead => state.now - arrived.elapsed(),
         Need::Latest if state.max_staleness_ms.is_some() => state.now - arrived.elapsed(),
-        Need::Fresh | Need::Latest | Need::FirstRead => state.needed(Duration::ZERO),
+        Need::Fresh | Need::Latest => state.needed(Duration::ZERO),
         Need::FollowUp => state.needed(FOLLOW_UP_SLACK),
     }
 }

@@ -46,12 +46,9 @@ impl Backend {
         body: ByteStream,
         gzip: bool,
     ) -> Result<GitResponse, Rejection> {
-        let memory = self.settings.memory.account(&context.client).empty();
-        let buffered =
-            ReplayableBody::buffer(body, memory, MAX_REPLAY_BYTES, BodyDeadline::default()).await;
-        let replay = buffered.map_err(|reason| {
+        let replay = self.buffer(context, body).await.map_err(|error| {
             self.metrics.count_read(RequestOutcome::Abandoned, Circumstances::default());
-            Rejection::uncounted(GitError::InvalidRequest(reason.to_string()))
+            Rejection::uncounted(error)
         })?;
 
         if replay.is_probe() {
@@ -60,6 +57,17 @@ impl Backend {
         }
         let options = GitReadOptions { gzip, ..self.read_options(context, service) };
         self.route_read(context, route, &options, Some(replay)).await
+    }
+
+    pub(super) async fn buffer(
+        &self,
+        context: &RequestContext,
+        body: ByteStream,
+    ) -> Result<ReplayableBody, GitError> {
+        let memory = self.settings.memory.account(&context.client).empty();
+        let buffer =
+            ReplayableBody::buffer(body, memory, MAX_REPLAY_BYTES, BodyDeadline::default());
+        buffer.await.map_err(|reason| GitError::InvalidRequest(reason.to_string()))
     }
 
     fn read_options(&self, context: &RequestContext, service: ReadService) -> GitReadOptions {
@@ -86,6 +94,10 @@ impl Backend {
         let mut guard = ReadGuard::new(Arc::clone(&self.metrics), route.id);
         let is_advertisement = replay.is_none();
         guard.is_advertisement = is_advertisement;
+        let relayed_body = replay.as_ref().and_then(ReplayableBody::try_clone);
+        let can_relay = context.can_relay()
+            && options.service == ReadService::UploadPack
+            && (is_advertisement || relayed_body.is_some());
         let begin = async {
             let route_override = context.route_override.as_deref();
             let read_context = self.reads.context(&route, &context.client, route_override).await?;
@@ -98,8 +110,7 @@ impl Backend {
             let started = first.await;
             guard.silence = None;
             let started = started?;
-            if let Remainder::Failed(failure) = &started.rest
-                && matches!(failure.kind, FailureKind::Rejected | FailureKind::UnknownObject)
+            if is_refused(&started)
                 && again.is_some()
                 && let Ok(Some(route)) = self.await_missing(context, &route).await
             {
@@ -108,7 +119,15 @@ impl Backend {
             Ok(started)
         };
 
-        match begin.await {
+        let result = begin.await;
+        if can_relay
+            && result.as_ref().map_or_else(ReadError::concerns_replicas, is_refused)
+            && let Ok(response) = self.relay_git(context, relayed_body, options.gzip).await
+        {
+            guard.record(RequestOutcome::Served, "");
+            return Ok(response);
+        }
+        match result {
             Ok(started) => {
                 guard.record_first_byte();
                 if started.tries > 1 && !matches!(started.rest, Remainder::Failed(_)) {
@@ -136,6 +155,12 @@ impl Backend {
             }
         }
     }
+}
+
+/// Whether the replica lacks an object or a feature that the client has asked for.
+const fn is_refused(started: &StartedRead) -> bool {
+    matches!(&started.rest, Remainder::Failed(failure)
+        if matches!(failure.kind, FailureKind::Rejected | FailureKind::UnknownObject))
 }
 
 /// Counts a read as running, and records its outcome exactly once.

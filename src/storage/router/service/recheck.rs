@@ -93,9 +93,10 @@ impl AccessClaim {
             }
             AuthDecision::Allowed(_) => Ok(()),
             AuthDecision::Unavailable => Err(authorizer_unavailable()),
-            AuthDecision::Hidden | AuthDecision::ReadOnly | AuthDecision::Unauthenticated => {
-                Err(access_revoked())
-            }
+            AuthDecision::Hidden
+            | AuthDecision::UpstreamOnly(_)
+            | AuthDecision::ReadOnly
+            | AuthDecision::Unauthenticated => Err(access_revoked()),
         }
     }
 

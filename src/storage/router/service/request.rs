@@ -11,7 +11,7 @@ use trued_runtime::fair_share::LimitReached;
 use trued_runtime::memory::Account;
 
 use super::context::RequestContext;
-use super::{ContentCall, LfsRequest};
+use super::{ContentCall, LfsCall, LfsRequest};
 use crate::authorize::{Access, ClientCredentials};
 use crate::route_cache::DatabaseDown;
 use crate::target::{GitEndpoint, GitProgram};
@@ -40,6 +40,8 @@ pub(super) struct AuthorizedRequest {
     pub(super) route: Result<Option<Arc<Route>>, DatabaseDown>,
     /// Set for a read of a name that no repository has, below a mirrored prefix.
     pub(super) prefix: Option<MirroredPrefix>,
+    /// Whether the client may read only the upstream. `route` is then `None`.
+    pub(super) is_upstream_only: bool,
     pub(super) call: GitCall,
     /// Set for a push that must be refused. Git shows the reason only in a status report.
     pub(super) shed: Option<LimitReached>,
@@ -80,6 +82,16 @@ impl GitCall {
             Self::Lfs(request) => request.call.access(),
             Self::Content(call) => call.access,
         }
+    }
+
+    /// Returns whether a forge would understand the operation, and it only reads.
+    pub(super) const fn is_relayable(&self) -> bool {
+        matches!(
+            self,
+            Self::AdvertiseFetch
+                | Self::Read { service: ReadService::UploadPack, .. }
+                | Self::Lfs(LfsRequest { token: None, call: LfsCall::Batch(Access::Read, _), .. })
+        )
     }
 
     /// Returns whether backpressure limits the operation. An LFS upload would hold its slot for

@@ -136,6 +136,11 @@ const MIGRATIONS: &[MigrationSource] = &[
         description: "descriptions",
         files: &[SqlFile::Shared(include_str!("../../../../../migrations/0343_descriptions.sql"))],
     },
+    MigrationSource {
+        version: 350,
+        description: "forges",
+        files: &[SqlFile::Shared(include_str!("../../../../../migrations/0350_forges.sql"))],
+    },
 ];
 
 /// Text in shared files, and its replacement on SQLite. Like the files, these rules determine the

@@ -4,6 +4,7 @@ use trued_model::Millis;
 use trued_model::id::RepositoryId;
 use trued_model::mirror::{MirrorHold, WAIT_LIMIT};
 
+use crate::access::forge_readers;
 use crate::engine::transaction::Tx;
 use crate::storage::records;
 use crate::{Database, Result};
@@ -26,8 +27,28 @@ pub async fn set(
     };
     if changed > 0 && kind == MirrorHold::Replaced {
         records::mark_changed(&mut tx, &[id]).await?;
+        forge_readers::clear_repository(&mut tx, id).await?;
     }
     tx.commit().await
+}
+
+/// Records that the upstream has served a client although it had refused a pull. The repository may
+/// be back, so a pull is due, at most every 10 s. Returns whether it is.
+pub async fn record_relay(db: &Database, name: &str) -> Result<bool> {
+    let mut tx = Tx::begin(db).await?;
+    let sql = r"/* mirror_holds::record_relay */
+        UPDATE mirror_holds
+           SET relayed_at = (SELECT now FROM clock)
+         WHERE repository_id = (SELECT id FROM repositories WHERE name = $1)
+           AND kind IN ('gone', 'denied')
+           AND COALESCE(relayed_at, 0) < (SELECT now FROM clock) - 10000
+        RETURNING repository_id";
+    let held: Vec<RepositoryId> = tx.query(sql).bind(name).scalars().await?;
+    if let Some(id) = held.first() {
+        super::make_due(&mut tx, *id, false).await?;
+    }
+    tx.commit().await?;
+    Ok(!held.is_empty())
 }
 
 /// Returns the name and a reason for the first mirrors that have a hold, and for the first whose

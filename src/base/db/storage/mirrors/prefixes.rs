@@ -8,7 +8,7 @@ use crate::{Database, Result};
 
 pub async fn all(db: &Database) -> Result<Vec<MirroredPrefix>> {
     let sql = r"/* mirrored_prefixes::all */
-        SELECT prefix, url, refs, interval_ms, max_staleness_ms, protected, credentials
+        SELECT prefix, url, refs, interval_ms, max_staleness_ms, protected, credentials, former_urls
           FROM mirrored_prefixes
          ORDER BY prefix";
     db.read(sql).fetch_all().await
@@ -17,12 +17,27 @@ pub async fn all(db: &Database) -> Result<Vec<MirroredPrefix>> {
 /// Ignores the case of `name`, as forges do.
 pub async fn covering(db: &Database, name: &str) -> Result<Option<MirroredPrefix>> {
     let sql = r"/* mirrored_prefixes::covering */
-        SELECT prefix, url, refs, interval_ms, max_staleness_ms, protected, credentials
+        SELECT prefix, url, refs, interval_ms, max_staleness_ms, protected, credentials, former_urls
           FROM mirrored_prefixes
          WHERE substr($1, 1, length(prefix)) = prefix
          ORDER BY prefix DESC
          LIMIT 1";
     db.read(sql).bind(name.to_ascii_lowercase()).fetch_optional().await
+}
+
+/// Whether every spelling of a name below the prefix is known to mean one repository.
+pub async fn ignores_case(db: &Database, prefix: &str) -> Result<bool> {
+    let sql = r"/* mirrored_prefixes::ignores_case */
+        SELECT EXISTS (SELECT 1 FROM mirrored_prefixes WHERE prefix = $1 AND ignores_case)";
+    db.read(sql).bind(prefix).scalar().await
+}
+
+pub async fn record_ignores_case(db: &Database, prefix: &MirroredPrefix) -> Result<()> {
+    let sql = r"/* mirrored_prefixes::record_ignores_case */
+        UPDATE mirrored_prefixes
+           SET ignores_case = TRUE
+         WHERE prefix = $1 AND url = $2";
+    db.write(sql).bind(&prefix.prefix).bind(&prefix.settings.url).execute().await.map(drop)
 }
 
 /// Returns up to 1,000 repositories below `prefix` whose names follow `after`, in that order: the
@@ -67,19 +82,24 @@ pub(crate) async fn replace(tx: &mut Tx, prefixes: &[MirroredPrefix]) -> Result<
     Ok(())
 }
 
-async fn store(tx: &mut Tx, MirroredPrefix { prefix, settings }: &MirroredPrefix) -> Result<()> {
+async fn store(tx: &mut Tx, stored: &MirroredPrefix) -> Result<()> {
+    let MirroredPrefix { prefix, settings, former_urls } = stored;
     tx.query(
         r"/* mirrored_prefixes::store */
           INSERT INTO mirrored_prefixes
-                 (prefix, url, refs, interval_ms, max_staleness_ms, protected, credentials)
-          VALUES ($1, $2, $3, $4, $5, $6, $7)
+                 (prefix, url, refs, interval_ms, max_staleness_ms, protected, credentials,
+                  former_urls)
+          VALUES ($1, $2, $3, $4, $5, $6, $7, $8)
               ON CONFLICT (prefix) DO UPDATE
              SET url = excluded.url,
                  refs = excluded.refs,
                  interval_ms = excluded.interval_ms,
                  max_staleness_ms = excluded.max_staleness_ms,
                  protected = excluded.protected,
-                 credentials = excluded.credentials",
+                 credentials = excluded.credentials,
+                 former_urls = excluded.former_urls,
+                 ignores_case = mirrored_prefixes.ignores_case
+                                AND mirrored_prefixes.url = excluded.url",
     )
     .bind(prefix)
     .bind(&settings.url)
@@ -88,6 +108,7 @@ async fn store(tx: &mut Tx, MirroredPrefix { prefix, settings }: &MirroredPrefix
     .bind(settings.max_staleness_ms)
     .bind(settings.protected)
     .bind(settings.credentials.as_ref().map(|sealed| sealed.0.as_str()))
+    .bind(former_urls.join(" "))
     .execute()
     .await?;
     Ok(())

@@ -4,13 +4,15 @@ use trued_model::Timestamp;
 use trued_model::id::RepositoryId;
 use trued_model::mirror::PullState;
 
+use crate::engine::transaction::Tx;
 use crate::{Database, Result};
 
 /// Returns `None` if the repository is no mirror.
 pub async fn pull_state(db: &Database, id: RepositoryId) -> Result<Option<PullState>> {
     // A repository is created at version 1.
     let sql = r"/* mirror_reads::pull_state */
-        SELECT c.now, m.pulled_at, m.requested_at, m.max_staleness_ms,
+        SELECT c.now, m.pulled_at, m.requested_at, m.max_staleness_ms, m.error, m.retry_at,
+               m.renamed_to,
                CASE
                  WHEN m.awaited_since > COALESCE(m.pulled_at, 0) THEN m.awaited_since
                END AS awaited_since,
@@ -22,8 +24,7 @@ pub async fn pull_state(db: &Database, id: RepositoryId) -> Result<Option<PullSt
                           LIMIT 1),
                         (SELECT 'a storage limit suspends pulls'
                            FROM repository_refusals
-                          WHERE repository_id = m.repository_id AND reason IS NOT NULL),
-                        'the last pull failed: ' || m.error) AS obstacle,
+                          WHERE repository_id = m.repository_id AND reason IS NOT NULL)) AS obstacle,
                m.pulled_at IS NULL
                  AND (SELECT version FROM repositories WHERE id = m.repository_id) <= 1 AS is_blank
           FROM mirrors m
@@ -32,12 +33,18 @@ pub async fn pull_state(db: &Database, id: RepositoryId) -> Result<Option<PullSt
     db.read(sql).bind(id).fetch_optional().await
 }
 
-/// Makes a pull due for a reader, and returns the time. A running pull does not satisfy it.
+/// Makes a pull due for a reader, and returns the time. A running pull does not satisfy it. The
+/// pull of an upstream that is gone is not due before `retry_at`.
 pub async fn await_pull(db: &Database, id: RepositoryId) -> Result<Option<Timestamp>> {
     let sql = r"/* mirror_reads::await_pull */
         UPDATE mirrors
            SET generation = generation + 1,
-               due_at = (SELECT CASE WHEN mirrors.due_at < now THEN mirrors.due_at ELSE now END
+               due_at = (SELECT CASE
+                                  WHEN mirrors.due_at < now THEN mirrors.due_at
+                                  WHEN mirrors.error IS NOT NULL AND mirrors.retry_at > now
+                                  THEN mirrors.retry_at
+                                  ELSE now
+                                END
                            FROM clock),
                awaited_since = (SELECT CASE
                                          WHEN mirrors.awaited_since > COALESCE(mirrors.pulled_at, 0)
@@ -51,19 +58,37 @@ pub async fn await_pull(db: &Database, id: RepositoryId) -> Result<Option<Timest
     db.write(sql).bind(id).optional_scalar().await
 }
 
-/// Returns `None` if no repository has this name. Otherwise, returns its upstream, unless it is no
-/// mirror, or the readers of that upstream need not be those of the mirror's data.
-pub async fn trusted_upstream(db: &Database, name: &str) -> Result<Option<Option<String>>> {
-    let sql = r"/* mirror_reads::trusted_upstream */
-        SELECT (SELECT m.url
-                  FROM mirrors m
-                 WHERE m.repository_id = p.id
-                   AND NOT EXISTS (SELECT 1
-                                     FROM mirror_holds h
-                                    WHERE h.repository_id = p.id AND h.kind <> 'rule'))
+/// Repeats a failed pull for a reader, without waiting for the repair's backoff.
+pub async fn retry_pull(db: &Database, id: RepositoryId) -> Result<()> {
+    let mut tx = Tx::begin(db).await?;
+    super::make_due(&mut tx, id, false).await?;
+    tx.commit().await
+}
+
+/// What decides whether the readers of an upstream may read a repository.
+#[derive(Debug, Clone, PartialEq, Eq, sqlx_macros::FromRow)]
+pub struct UpstreamState {
+    /// `None` if the repository is no mirror.
+    pub url: Option<String>,
+    /// Whether those readers need not be the readers of the mirror's data.
+    pub is_distrusted: bool,
+    /// Whether a branch rule keeps refs that the upstream has changed.
+    pub keeps_refs: bool,
+}
+
+/// Returns `None` if no repository has this name.
+pub async fn upstream(db: &Database, name: &str) -> Result<Option<UpstreamState>> {
+    let sql = r"/* mirror_reads::upstream */
+        SELECT (SELECT m.url FROM mirrors m WHERE m.repository_id = p.id) AS url,
+               EXISTS (SELECT 1
+                         FROM mirror_holds h
+                        WHERE h.repository_id = p.id AND h.kind <> 'rule') AS is_distrusted,
+               EXISTS (SELECT 1
+                         FROM mirror_holds h
+                        WHERE h.repository_id = p.id AND h.kind = 'rule') AS keeps_refs
           FROM repositories p
          WHERE p.name = $1 AND p.removed_at IS NULL";
-    db.read(sql).bind(name).optional_scalar().await
+    db.read(sql).bind(name).fetch_optional().await
 }
 
 /// Records whether the router with this name lets anonymous clients read.

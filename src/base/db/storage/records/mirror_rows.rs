@@ -28,6 +28,7 @@ pub(crate) async fn store(
                  protected = excluded.protected,
                  generation = mirrors.generation + 1,
                  requested_at = excluded.due_at,
+                 retry_at = 0,
                  due_at = CASE
                             WHEN mirrors.due_at < excluded.due_at THEN mirrors.due_at
                             ELSE excluded.due_at

@@ -9,9 +9,12 @@ use trued_api_types::{
     AddMirrorRequest, AddMirrorResponse, ChangeResponse, MirrorDetails, RemoveMirrorRequest,
     SetMirrorRequest,
 };
-use trued_db::storage::mirrors::{self, prefixes, reads};
+use trued_db::access::forge_readers;
+use trued_db::storage::mirrors::{self, Mirror, prefixes, reads};
 use trued_model::audit::AuditAction;
 use trued_model::goal::GoalEvent;
+use trued_model::humanize::{format_count, format_list};
+use trued_model::id::RepositoryId;
 use trued_model::mirror::MirroredPrefix;
 use trued_model::operator::Operator;
 use trued_model::write_gate::MirrorWrite;
@@ -19,6 +22,7 @@ use trued_model::{Millis, Timestamp};
 
 /// Routers compare every unknown name with all of them, and each fileserver stores them.
 const MAX_PREFIXES: usize = 1_000;
+const MAX_LISTED: usize = 10;
 
 pub(super) async fn list(admin: &Admin) -> Result<Vec<MirrorDetails>, AdminError> {
     Ok(prefixes::all(&admin.db).await?.into_iter().map(details).collect())
@@ -40,6 +44,7 @@ pub(super) fn details(prefix: MirroredPrefix) -> MirrorDetails {
         lag_ms: Millis::default(),
         error: None,
         lfs_warning: None,
+        webhook_secret: None,
     }
 }
 
@@ -61,9 +66,9 @@ pub(super) async fn add(
         AdminError::bad_request(format!("invalid prefix {:?}", request.name))
             .hint("use OWNER/* with letters, digits, '.', '_' and '-', or * for a whole forge")
     })?;
-    let base = request.url.trim_end_matches(".git").trim_end_matches('*').trim_end_matches('/');
-    let url = parse_url(&if base.ends_with(':') { base.to_owned() } else { format!("{base}/") })?;
-    let prefix = MirroredPrefix { prefix, settings: new_settings(admin, &url, request)? };
+    let url = parse_url(&directory_url(&request.url))?;
+    let settings = new_settings(admin, &url, request)?;
+    let prefix = MirroredPrefix { prefix, settings, former_urls: Vec::new() };
     check_unused(admin, &prefix).await?;
     gate::check_configurable(admin).await?;
 
@@ -86,7 +91,13 @@ pub(super) async fn add(
     change.preview_or_apply(preview, write).await
 }
 
-/// Also changes the existing mirrors of the prefix, except for credentials of their own.
+fn directory_url(typed: &str) -> String {
+    let base = typed.trim_end_matches(".git").trim_end_matches('*').trim_end_matches('/');
+    if base.ends_with(':') { base.to_owned() } else { format!("{base}/") }
+}
+
+/// Also changes the existing mirrors of the prefix. They keep credentials of their own, unless they
+/// move. Repeating a request that was interrupted completes it.
 pub(super) async fn set(
     admin: &Admin,
     operator: &Operator,
@@ -98,8 +109,13 @@ pub(super) async fn set(
         return Err(AdminError::bad_request("accept the changes of each mirror by its name"));
     }
     let was_public = old.settings.credentials.is_none();
-    let prefix =
-        MirroredPrefix { settings: changed_settings(admin, old.settings, request)?, ..old };
+    let url = request.url.as_deref().map(directory_url);
+    let request = &SetMirrorRequest { url, ..request.clone() };
+    let mut prefix = old.clone();
+    prefix.settings = changed_settings(admin, old.settings.clone(), request)?;
+    if prefix.settings.url != old.settings.url && !prefix.former_urls.contains(&old.settings.url) {
+        prefix.former_urls.push(old.settings.url);
+    }
     if was_public
         && prefix.settings.credentials.is_some()
         && reads::may_be_anonymous(&admin.db).await?
@@ -112,20 +128,17 @@ pub(super) async fn set(
     let write = async {
         let detail = change_detail(&prefix.settings, request);
         prefixes::set(&change.audited(AuditAction::MirrorSet, &pattern, detail), &prefix).await?;
-        let inherited = SetMirrorRequest { credentials: None, ..request.clone() };
-        let mut after = String::new();
-        while let page = prefixes::repositories(&admin.db, &prefix.prefix, &after).await?
-            && let Some((_, last, _)) = page.last()
-        {
-            after.clone_from(last);
-            for (id, ..) in page {
-                let Some(mirror) = mirrors::by_id(&admin.db, id).await? else { continue };
-                let stored = mirror.settings(mirrors::credentials(&admin.db, &mirror).await?);
-                let settings = changed_settings(admin, stored.clone(), &inherited)?;
-                if settings != stored {
-                    let permit = gate::permit(admin, operator, MirrorWrite::Configure, id).await?;
-                    mirrors::set(&admin.db, permit, &settings).await?;
-                }
+        let mut below = MirrorsBelow::new(&prefix);
+        while let Some(mirror) = below.next(admin).await? {
+            let url = prefix.url_of(&mirror.name).filter(|url| *url != mirror.url);
+            let own = mirrors::credentials(&admin.db, &mirror).await?;
+            let stored = mirror.settings(own.filter(|_| url.is_none()));
+            let inherited = SetMirrorRequest { url, credentials: None, ..request.clone() };
+            let settings = changed_settings(admin, stored.clone(), &inherited)?;
+            if settings != stored {
+                let id = mirror.repository_id;
+                let permit = gate::permit(admin, operator, MirrorWrite::Configure, id).await?;
+                mirrors::set(&admin.db, permit, &settings).await?;
             }
         }
         admin.trigger.raise(GoalEvent::Requested);
@@ -141,6 +154,9 @@ pub(super) async fn remove(
     request: &RemoveMirrorRequest,
 ) -> Result<ChangeResponse, AdminError> {
     gate::check_configurable(admin).await?;
+    if request.writable {
+        return make_writable(admin, operator, prefix, request).await;
+    }
     let pattern = prefix.pattern();
     let rest = "existing mirrors stay, and are pulled without its credentials";
     let change = Change::new(&admin.db, &operator.name, request.reason.as_deref(), request.dry_run);
@@ -151,6 +167,82 @@ pub(super) async fn remove(
         Ok(changed(format!("{pattern} is no longer mirrored; {rest}")))
     };
     change.apply(format!("{pattern} would no longer be mirrored; {rest}"), write).await
+}
+
+/// The prefix goes last, so that repeating a request that was interrupted completes it.
+async fn make_writable(
+    admin: &Admin,
+    operator: &Operator,
+    prefix: &MirroredPrefix,
+    request: &RemoveMirrorRequest,
+) -> Result<ChangeResponse, AdminError> {
+    let db = &admin.db;
+    let pattern = prefix.pattern();
+    let mut count = 0_usize;
+    let mut losses = Vec::new();
+    let mut below = MirrorsBelow::new(prefix);
+    while let Some(mirror) = below.next(admin).await? {
+        count += 1;
+        let readers = forge_readers::count(db, mirror.repository_id).await?;
+        losses.extend((readers > 0).then(|| format!("{} ({readers})", mirror.name)));
+    }
+    let mirrors = format_count(count, "mirror");
+    let recent = match losses.len() {
+        0 => "none has read lately".to_owned(),
+        _ => format!("they have lately read {}", format_list(&losses, MAX_LISTED)),
+    };
+    let preview = format!(
+        "{mirrors} of {pattern} would accept pushes. The forge's tokens and its anonymous readers \
+         would lose access; {recent}. trued's own tokens and keys would keep theirs"
+    );
+    let stop_mirrors = async || {
+        let mut below = MirrorsBelow::new(prefix);
+        while let Some(Mirror { repository_id, .. }) = below.next(admin).await? {
+            let permit = gate::permit(admin, operator, MirrorWrite::Configure, repository_id);
+            mirrors::remove(db, permit.await?).await?;
+        }
+        Ok::<_, AdminError>(())
+    };
+
+    let change = Change::new(db, &operator.name, request.reason.as_deref(), request.dry_run);
+    let write = async {
+        let mut detail = audit_detail(&prefix.settings);
+        detail["writable"] = count.into();
+        stop_mirrors().await?;
+        let audited = change.audited(AuditAction::MirrorRemove, &pattern, detail);
+        prefixes::remove(&audited, &prefix.prefix).await?;
+        // A read may have created another meanwhile.
+        stop_mirrors().await?;
+        Ok(changed(format!("{pattern} is no longer mirrored, and its {mirrors} accept pushes")))
+    };
+    change.apply(preview, write).await
+}
+
+/// Reads the mirrors below a prefix, a page at a time.
+struct MirrorsBelow<'a> {
+    prefix: &'a str,
+    after: String,
+    page: std::vec::IntoIter<(RepositoryId, String, Option<String>)>,
+}
+
+impl<'a> MirrorsBelow<'a> {
+    fn new(prefix: &'a MirroredPrefix) -> Self {
+        Self { prefix: &prefix.prefix, after: String::new(), page: Vec::new().into_iter() }
+    }
+
+    async fn next(&mut self, admin: &Admin) -> Result<Option<Mirror>, AdminError> {
+        loop {
+            if self.page.len() == 0 {
+                let page = prefixes::repositories(&admin.db, self.prefix, &self.after).await?;
+                self.page = page.into_iter();
+            }
+            let Some((id, name, _)) = self.page.next() else { return Ok(None) };
+            self.after = name;
+            if let Some(mirror) = mirrors::by_id(&admin.db, id).await? {
+                return Ok(Some(mirror));
+            }
+        }
+    }
 }
 
 fn exposure(pattern: &str) -> AdminError {

@@ -9,7 +9,7 @@ use trued_api_types::{AddMirrorRequest, SetMirrorRequest};
 use trued_model::Millis;
 use trued_model::humanize::format_duration;
 use trued_model::mirror::{
-    MirrorCredentials, MirrorSecret, MirrorSettings, RefPatterns, is_valid_pattern,
+    MirrorCredentials, MirrorSecret, MirrorSettings, RefPatterns, is_valid_pattern, split_url,
 };
 use trued_model::recovery_key::Sealed;
 use trued_runtime::recovery_key::Purpose;
@@ -42,10 +42,12 @@ pub(super) fn changed_settings(
     request: &SetMirrorRequest,
 ) -> Result<MirrorSettings, AdminError> {
     let kept_staleness = old.max_staleness_ms.filter(|_| !request.unlimited_staleness);
+    let url = parse_url(request.url.as_ref().unwrap_or(&old.url))?;
     Ok(MirrorSettings {
-        credentials: match &request.credentials {
-            Some(new) => seal_credentials(admin, &parse_url(&old.url)?, new)?,
-            None => old.credentials,
+        credentials: match (&request.credentials, old.credentials) {
+            (Some(new), _) => seal_credentials(admin, &url, new)?,
+            (None, Some(sealed)) if url.as_str() != old.url => reseal(admin, &sealed, &url)?,
+            (None, kept) => kept,
         },
         refs: check_patterns(&request.refs, old.refs)?,
         interval_ms: check_interval(request.interval_ms.unwrap_or(old.interval_ms))?.into(),
@@ -55,8 +57,21 @@ pub(super) fn changed_settings(
             .transpose()?
             .or(kept_staleness),
         protected: request.protected.unwrap_or(old.protected),
-        url: old.url,
+        url: url.as_str().to_owned(),
     })
+}
+
+/// Stored credentials follow a move only on their server, or an admin could direct them to any.
+fn reseal(admin: &Admin, sealed: &Sealed, url: &UpstreamUrl) -> Result<Option<Sealed>, AdminError> {
+    let server = |url: &UpstreamUrl| (url.http_origin(), split_url(url.as_str()).0.to_owned());
+    let secret = admin.recovery_keys.unseal::<MirrorSecret>(Purpose::MirrorCredentials, sealed);
+    match secret {
+        Ok(secret) if server(&parse_url(&secret.url)?) == server(url) => {
+            seal_credentials(admin, url, &secret.credentials)
+        }
+        _ => Err(AdminError::refused(format!("the stored credentials are not for {url}"))
+            .hint("give them again, with --source-token-file or --source-key-file")),
+    }
 }
 
 pub(super) fn audit_detail(settings: &MirrorSettings) -> Value {

@@ -15,7 +15,7 @@ pub fn render(mirror: &MirrorDetails) -> String {
     let protection = if mirror.protected { ", within its branch rules" } else { "" };
     format!(
         "mirror of {} ({}), pulled every {}{staleness}{protection}\n\
-         lag {}; last successful pull: {}\n{}{}{}",
+         lag {}; last successful pull: {}\n{}{}{}{}",
         mirror.url,
         mirror.refs.join(" "),
         format_duration(mirror.interval_ms.to_duration()),
@@ -24,5 +24,6 @@ pub fn render(mirror: &MirrorDetails) -> String {
         note("the last pull failed", mirror.error.as_ref()),
         note("held", mirror.held.as_ref()),
         note("warning", mirror.lfs_warning.as_ref()),
+        note("webhook secret", mirror.webhook_secret.as_ref()),
     )
 }

@@ -3,10 +3,13 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
+use trued_db::access::forge_refusals;
 use trued_db::storage::mirrors;
+use trued_model::humanize::format_duration;
 use trued_model::mirror::{MirrorCredentials, MirrorSecret, MirrorSettings, split_url};
+use trued_model::rng::stable_hash;
 use trued_runtime::recovery_key::Purpose;
-use trued_upstream::{RemoteRefs, Upstream, UpstreamOptions, UpstreamUrl};
+use trued_upstream::{Denied, RemoteRefs, Throttled, Upstream, UpstreamOptions, UpstreamUrl};
 
 use super::cache::{GIT_TIMEOUT, MirrorCache};
 use crate::steps::StepContext;
@@ -16,6 +19,10 @@ use crate::steps::StepContext;
 const PATIENCE: Duration = Duration::from_secs(5);
 /// The number of those pulls: half of the default limit.
 const PATIENT_PULLS: usize = 4;
+/// The most of a `Retry-After` that is obeyed, so that one wrong header cannot stop all pulls.
+const MAX_RETRY_AFTER: Duration = Duration::from_hours(1);
+/// Recent failures of one credential after which pulls pause, so that an expired one causes no ban.
+const MAX_FAILED_LOGINS: i64 = 8;
 const REMEDY: &str = "set them again with `trued mirror set`";
 
 /// Connects and lists the refs. Gives up early if a hung host would otherwise occupy every pull of
@@ -26,17 +33,40 @@ pub(super) async fn open(
     url: &str,
     settings: &MirrorSettings,
 ) -> anyhow::Result<(Upstream, RemoteRefs)> {
+    let db = &step.worker.database;
+    let host = split_url(url).0;
+    if let Some(wait) = forge_refusals::rate_limit(db, host).await? {
+        bail!("the upstream has asked to wait another {}", format_duration(wait.to_duration()));
+    }
+    // New credentials are sealed anew, so they start without failures.
+    let login = settings.credentials.as_ref().map(|sealed| format!("{:x}", stable_hash(&sealed.0)));
+    if let Some(login) = &login
+        && forge_refusals::failed_logins(db, login).await?.of_subject >= MAX_FAILED_LOGINS
+    {
+        bail!("the upstream keeps rejecting the credentials; {REMEDY}");
+    }
     let list = async {
-        let upstream = connect(step, cache, url, settings).await?;
+        let connected = connect(step, cache, url, settings).await;
+        if let Err(error) = &connected
+            && let Some(Throttled { retry_after: Some(wait), .. }) = error.downcast_ref()
+        {
+            forge_refusals::record_rate_limit(db, host, MAX_RETRY_AFTER.min(*wait)).await?;
+        }
+        if let (Err(error), Some(login)) = (&connected, &login)
+            && let Some(Denied { is_failed_login: true, .. }) = error.downcast_ref()
+        {
+            forge_refusals::record_failed_login(db, login).await?;
+        }
+        let upstream = connected?;
         let listed = upstream.list_refs().await?;
         Ok((upstream, listed))
     };
     let is_surplus = async {
         loop {
             tokio::time::sleep(PATIENCE).await;
-            let earlier = mirrors::earlier_upstreams(&step.worker.database, step.attempt).await;
+            let earlier = mirrors::earlier_upstreams(db, step.attempt).await;
             let hosts = earlier.iter().flatten().map(|other| split_url(other).0);
-            if hosts.filter(|host| *host == split_url(url).0).count() >= PATIENT_PULLS {
+            if hosts.filter(|other| *other == host).count() >= PATIENT_PULLS {
                 return;
             }
         }
@@ -70,8 +100,8 @@ async fn connect(
         timeout: GIT_TIMEOUT,
         cancel: control.cancel.clone(),
     };
-    // Below a prefix, another path is another name, whose readers may differ.
-    let directory = if url == settings.url { "" } else { split_url(url).1 };
+    // The credentials of a prefix follow a rename, but no transfer to another owner.
+    let directory = if url == settings.url { "" } else { split_url(&settings.url).1 };
     let url: UpstreamUrl = url.parse().context("the upstream's URL is invalid")?;
     Upstream::connect_below(directory, &url, credentials.into(), options).await
 }

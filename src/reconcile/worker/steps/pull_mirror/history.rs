@@ -11,6 +11,7 @@ use trued_model::branch_rules::RuleVerdict;
 use trued_model::checksum::RefTarget;
 use trued_model::client::Client;
 use trued_model::humanize::{format_count, truncate};
+use trued_model::id::RepositoryId;
 use trued_model::mirror::{MirrorHold, without_refs};
 use trued_model::push::RefListing;
 use trued_model::wire::content::{Answer, ContentQuery, ObjectQuery};
@@ -20,8 +21,10 @@ use trued_replication::content::query_any;
 use super::cache::MirrorCache;
 use crate::Worker;
 
-pub(super) const DENIED: &str = "the upstream refuses pulls, so its tokens cannot read the \
-    mirror: check the stored credentials, or run `trued repo remove` if it is gone";
+const DENIED: &str = "the upstream refuses pulls, so its tokens cannot read the mirror: check the \
+    stored credentials, or run `trued repo remove` if it is gone";
+const GONE: &str = "the upstream lacks the repository, or hides it from the stored credentials; \
+    the copy stays until `trued repo remove`";
 pub(super) const EMPTIED: &str = "the upstream was found empty, so its tokens cannot read the \
     mirror until `trued mirror accept` or `trued repo remove`";
 pub(super) const UNRELATED: &str = "the upstream's history was replaced, so its tokens cannot read the \
@@ -111,6 +114,21 @@ impl Review<'_> {
     }
 }
 
+/// Records in which way the upstream has refused a pull. One hold is set before the other ends.
+pub(super) async fn hold_denied(
+    db: &Database,
+    id: RepositoryId,
+    is_gone: bool,
+) -> trued_db::Result<()> {
+    if is_gone {
+        holds::set(db, id, MirrorHold::Gone, Some(GONE)).await?;
+        holds::set(db, id, MirrorHold::Denied, None).await
+    } else {
+        holds::set(db, id, MirrorHold::Denied, Some(DENIED)).await?;
+        holds::set(db, id, MirrorHold::Gone, None).await
+    }
+}
+
 /// Records what remains after a pull has succeeded. `kept` describes the refs that it has left.
 pub(super) async fn end_holds(
     db: &Database,
@@ -123,6 +141,7 @@ pub(super) async fn end_holds(
     }
     holds::set(db, id, MirrorHold::Rule, kept).await?;
     holds::set(db, id, MirrorHold::Denied, None).await?;
+    holds::set(db, id, MirrorHold::Gone, None).await?;
     if mirror.accepted {
         holds::set(db, id, MirrorHold::Replaced, None).await?;
     }

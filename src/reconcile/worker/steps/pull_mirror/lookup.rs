@@ -23,6 +23,13 @@ pub(super) async fn run(step: StepContext<'_>, name: &str) -> StepResult {
             Ok(format) => answer.object_format = format,
             Err(error) => answer.error = Some(format_error(&error)),
         }
+        if answer.object_format.is_some()
+            && name.contains(char::is_uppercase)
+            && let Some(other) = prefix.url_of(&respell(name, prefix.prefix.len()))
+            && ask(step, &other, &prefix.settings).await.is_ok_and(|format| format.is_some())
+        {
+            prefixes::record_ignores_case(db, &prefix).await?;
+        }
     }
     lookups::record(db, name, &answer).await?;
     Ok(StepOutcome::succeeded(match answer {
@@ -30,6 +37,16 @@ pub(super) async fn run(step: StepContext<'_>, name: &str) -> StepResult {
         Answer { object_format: Some(_), .. } => "the upstream has it".to_owned(),
         Answer { .. } => "the upstream lacks it, or denies access".to_owned(),
     }))
+}
+
+/// Swaps the case from `start` on. Only a forge that ignores case has that name too, whereas any
+/// forge may have the name in lower case.
+fn respell(name: &str, start: usize) -> String {
+    let swap = |(at, letter): (usize, char)| match letter {
+        'a'..='z' if at >= start => letter.to_ascii_uppercase(),
+        _ => letter.to_ascii_lowercase(),
+    };
+    name.char_indices().map(swap).collect()
 }
 
 async fn ask(

@@ -17,7 +17,7 @@ use super::reply::{self, Reply};
 use super::request::{ApiRequest, DEFAULT_PAGE_SIZE, counting_range, cut_page};
 use super::routes::{Action, Route};
 use super::users::OwnerJson;
-use super::{Caller, call, dates};
+use super::{Caller, Effect, call, dates};
 use crate::authorize::Access;
 use crate::http::HttpFrontend;
 use crate::service::{
@@ -78,7 +78,7 @@ pub(super) struct RepositoryJson {
     clone_url: String,
     /// The same as `clone_url`.
     html_url: String,
-    /// Absent from a list. `HEAD` if the name is not known.
+    /// Absent from an owner's list. `HEAD` if the name is not known.
     #[serde(skip_serializing_if = "Option::is_none")]
     default_branch: Option<String>,
     /// In KiB, as last measured.
@@ -181,6 +181,8 @@ pub(super) async fn list(
 ) -> Result<Reply, ContentError> {
     let page = request.page(DEFAULT_PAGE_SIZE)?;
     let order = list_order(request)?;
+    // GitHub's schema requires the field in the user's own list.
+    let unknown_branch = owner.is_empty().then(|| UNKNOWN_BRANCH.into());
     let listing = ListRequest {
         owner: Some(owner).filter(|owner| !owner.is_empty()),
         order,
@@ -197,7 +199,13 @@ pub(super) async fn list(
         let (found, rest) = cut_page(page, list.found);
         (found, request.page_links(page, rest, None)?)
     };
-    let items: Vec<_> = found.into_iter().map(|info| RepositoryJson::new(request, info)).collect();
+    let describe = |info| {
+        RepositoryJson::new(
+            request,
+            RepositoryInfo { default_branch: unknown_branch.clone(), ..info },
+        )
+    };
+    let items: Vec<_> = found.into_iter().map(describe).collect();
     reply::json(request, &caller.connection, &items, links.as_deref())
 }
 
@@ -249,7 +257,7 @@ pub(super) async fn create(
         let reply = reply::written(StatusCode::CREATED, &session.account(), &created)?;
         Ok(reply::with_header(reply, header::LOCATION, &created.url.to_string()))
     };
-    call(frontend, caller, full_name(&owner, &name), Access::Write, true, operation).await
+    call(frontend, caller, full_name(&owner, &name), Access::Write, Effect::Writes, operation).await
 }
 
 /// Returns the name and the options of a new repository.

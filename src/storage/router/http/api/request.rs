@@ -115,6 +115,18 @@ impl ApiRequest {
         self.bytes(name).map(|value| String::from_utf8_lossy(&value).into_owned())
     }
 
+    /// Whether a GET of the route with this path names its revision by a full object ID.
+    pub(super) fn is_pinned(&self, path: &str) -> bool {
+        let revision = match path.strip_prefix("/repos/{owner}/{repo}/").unwrap_or_default() {
+            "contents" | "contents/{path}" | "readme" | "readme/{dir}" => self.bytes("ref"),
+            "commits" => self.bytes("sha"),
+            "commits/{ref}" | "tarball/{ref}" | "zipball/{ref}" => Some(self.argument.clone()),
+            path => path.ends_with("_sha}").then(|| self.argument.clone()),
+        };
+        revision
+            .is_some_and(|id| matches!(id.len(), 40 | 64) && id.iter().all(u8::is_ascii_hexdigit))
+    }
+
     pub(super) fn has(&self, name: &str) -> bool {
         self.pairs().any(|(key, _)| key == name)
     }

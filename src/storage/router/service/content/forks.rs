@@ -170,7 +170,9 @@ impl ContentSession {
         });
         let allowance = match claim.decide(auth_target).await {
             AuthDecision::Allowed(allowance) => allowance,
-            AuthDecision::Hidden => return Err(GitError::NotFound.into()),
+            AuthDecision::Hidden | AuthDecision::UpstreamOnly(_) => {
+                return Err(GitError::NotFound.into());
+            }
             AuthDecision::Unauthenticated => return Err(GitError::Unauthenticated.into()),
             AuthDecision::ReadOnly => {
                 let message = "you have read access to the fork's name, but not push access";
@@ -315,9 +317,10 @@ impl ContentSession {
         let deciding = authorizer.authorize(Access::Read, target, self.credentials(), *address);
         match deciding.await {
             AuthDecision::Allowed(_) => Ok(true),
-            AuthDecision::Hidden | AuthDecision::ReadOnly | AuthDecision::Unauthenticated => {
-                Ok(false)
-            }
+            AuthDecision::Hidden
+            | AuthDecision::UpstreamOnly(_)
+            | AuthDecision::ReadOnly
+            | AuthDecision::Unauthenticated => Ok(false),
             AuthDecision::Unavailable => Err(authorizer_unavailable().into()),
         }
     }

@@ -203,7 +203,7 @@ impl ContentSession {
             return Ok(None);
         }
         let route = relative.current_route().await?;
-        let pulled = self.backend.await_pull(&relative.context, route, Need::Fresh).await?;
+        let pulled = self.backend.await_pull(&relative.context, route, Need::Fresh, false).await?;
         *relative.route.get_mut() = Some(pulled.route);
         relative.context.protocol = Some("version=2");
         Ok(Some(relative))

@@ -1,18 +1,16 @@
 //! Finds the URL at which a forge advertises the upstream of a mirror, which only its readers get.
 
-use std::time::Duration;
-
 use hashlink::LruCache;
 use parking_lot::Mutex;
 use trued_db::Database;
-use trued_db::engine::health::DatabaseState;
-use trued_db::storage::mirrors::{prefixes, reads};
+use trued_db::storage::mirrors::prefixes;
+use trued_db::storage::mirrors::reads::{self, UpstreamState};
 use trued_model::mirror::split_url;
 
+use super::store::quickly;
+
 /// Stands for the path of a repository in `router.authorizer`.
-pub(super) const PLACEHOLDER: &str = "{repository}";
-/// As for the routes that are served while the database is down.
-const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
+const PLACEHOLDER: &str = "{repository}";
 const CAPACITY: usize = 50_000;
 
 #[derive(Debug)]
@@ -20,39 +18,55 @@ pub(super) struct Upstreams {
     /// The text before and after [`PLACEHOLDER`].
     base: String,
     suffix: String,
-    pub(super) database: Option<Database>,
     /// The last result for each existing name, for an outage of the database.
-    known: Mutex<LruCache<String, Option<String>>>,
+    known: Mutex<LruCache<String, UpstreamState>>,
 }
-
-/// The database is down, and the name is not known.
-#[derive(Debug)]
-pub(super) struct Unknown;
 
 impl Upstreams {
     /// Returns `None` if the URL has no placeholder.
     pub(super) fn new(template: &str) -> Option<Self> {
         let (base, suffix) = template.split_once(PLACEHOLDER)?;
         let known = LruCache::new(CAPACITY).into();
-        Some(Self { base: base.to_owned(), suffix: suffix.to_owned(), database: None, known })
+        Some(Self { base: base.to_owned(), suffix: suffix.to_owned(), known })
     }
 
-    /// Returns `None` if the forge has no say about this name.
-    pub(super) async fn advertisement(&self, name: &str) -> Result<Option<String>, Unknown> {
-        let db = self.database.as_ref().ok_or(Unknown)?;
+    /// The result has the URL of the advertisement, or none if the forge has no say about this
+    /// name. Returns `None` if the database is down, and the name is not known.
+    pub(super) async fn find(&self, db: &Database, name: &str) -> Option<UpstreamState> {
         let lookup = async {
-            if let Some(upstream) = reads::trusted_upstream(db, name).await? {
-                self.known.lock().insert(name.to_owned(), upstream.clone());
-                return Ok(upstream);
+            let Some(mut state) = reads::upstream(db, name).await? else {
+                let url = self.below_prefix(db, name, None).await?;
+                return Ok(UpstreamState { url, is_distrusted: false, keeps_refs: false });
+            };
+            if let Some(upstream) = state.url {
+                state.url = match self.fill(&upstream) {
+                    None => self.below_prefix(db, name, Some(&upstream)).await?,
+                    filled => filled,
+                };
             }
-            let prefix = prefixes::covering(db, name).await?;
-            trued_db::Result::Ok(prefix.and_then(|prefix| prefix.url_of(name)))
+            self.known.lock().insert(name.to_owned(), state.clone());
+            Ok(state)
         };
-        let is_down = matches!(db.health().state, DatabaseState::Down { .. });
-        let found =
-            if is_down { None } else { tokio::time::timeout(LOOKUP_TIMEOUT, lookup).await.ok() };
-        let upstream = found.and_then(Result::ok).or_else(|| self.known.lock().get(name).cloned());
-        Ok(upstream.ok_or(Unknown)?.and_then(|url| self.fill(&url)))
+        quickly(db, lookup).await.or_else(|| self.known.lock().get(name).cloned())
+    }
+
+    /// Also follows a prefix that an admin has moved away from the authorizer's forge.
+    async fn below_prefix(
+        &self,
+        db: &Database,
+        name: &str,
+        upstream: Option<&str>,
+    ) -> trued_db::Result<Option<String>> {
+        let Some(prefix) = prefixes::covering(db, name).await? else { return Ok(None) };
+        let url = prefix.url_below(name).filter(|url| upstream.is_none_or(|own| own == url));
+        let has_moved = prefix.former_urls.iter().any(|former| self.fill(former).is_some());
+        Ok(url.and_then(|url| {
+            let moved = || format!("{}{}", url.trim_end_matches(".git"), self.suffix);
+            // Credentials that were encrypted on their way must stay so.
+            let is_safe = url.starts_with("https://")
+                || (url.starts_with("http://") && self.base.starts_with("http://"));
+            self.fill(&url).or_else(|| (has_moved && is_safe).then(moved))
+        }))
     }
 
     /// Returns `None` for an upstream elsewhere, where the same path is another repository.
