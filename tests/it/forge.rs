@@ -57,6 +57,12 @@ fn first_fetch_after_an_outage_of_the_forge_is_fresh() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
+fn first_fetch_after_a_hang_of_the_forge_is_fresh() {
+    run("parity", "forge_begins_and_ends_a_hang");
+}
+
+#[test]
 fn grace_outlasts_a_restart_but_no_denial() {
     run("parity", "grace_outlasts_the_router");
 }

@@ -22,6 +22,8 @@ class World:
         self.rng, self.tokens, self.link = rng, tokens, link
         # The work tree of each name. A new repository gets a new one.
         self.trees: dict[str, str] = {}
+        # The work tree that had each name last.
+        self.former: dict[str, str] = {}
         self.created = 0
         # The commits of every repository that each reader was ever allowed to read.
         self.entitled: dict[str, set[str]] = collections.defaultdict(set)
@@ -63,7 +65,7 @@ class World:
 
     def delete(self, name: str) -> None:
         self.api("DELETE", f"repos/acme/{name}")
-        del self.trees[name]
+        self.former[name] = self.trees.pop(name)
 
     def change(self, name: str) -> str:
         free = [other for other in NAMES if other not in self.trees]
@@ -83,7 +85,7 @@ class World:
             case "rename":
                 new = self.rng.choice(free)
                 self.api("PATCH", f"repos/acme/{name}", {"name": new})
-                self.trees[new] = self.trees.pop(name)
+                self.trees[new] = self.former[name] = self.trees.pop(name)
             case "outage":
                 self.outage()
         return action
@@ -99,8 +101,12 @@ class World:
         return git("-C", "clone", "show-ref").stdout, hashlib.sha256(content).hexdigest()
 
     def compare(self, name: str) -> None:
+        # Gitea redirects a former name for Git, but not for LFS.
+        tree = self.trees.get(name) or self.former.get(name)
+        current = next((other for other in self.trees if self.trees[other] == tree), name)
         for reader in READERS:
-            direct = self.read(SPARE, reader, name)
+            is_listed = not git("ls-remote", self.url(SPARE, reader, name), check=False).returncode
+            direct = self.read(SPARE, reader, current) if is_listed else None
             same(self.read(ROUTER, reader, name), direct, f"{reader} reads {name}")
             self.denied[reader, name] = direct is None
             self.served["equal" if direct else "denied"] += 1

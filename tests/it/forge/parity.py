@@ -43,6 +43,19 @@ def fresh_after_an_outage() -> None:
         same(tip("acme/app", token), pushed)
 
 
+def forge_begins_and_ends_a_hang() -> None:
+    forge = Forge()
+    old = forge.create("acme/app", [STORED, "ann"])
+    with Fleet(authorizer=forge.authorizer, authorizer_grace="1h"):
+        mirror_acme(forge, *FRESH)
+        same(tip("acme/app", "ann"), old)
+        forge.answers.clear()
+        same([tip("acme/app", "ann"), forge.relays()], [old, 0])
+        pushed = forge.commit("acme/app")
+        forge.answers.set()
+        same(tip("acme/app", "ann"), pushed)
+
+
 def grace_outlasts_the_router() -> None:
     forge = Forge()
     old = forge.create("acme/app", [STORED, LONG, "ann", "bob", "cat"])

@@ -35,6 +35,8 @@ use trued_runtime::http::{TrustedRoots, client_builder};
 use upstreams::Upstreams;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// For a forge that has just been found down.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(1);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of cached decisions. Using one does not postpone its expiry.
 const MAX_CACHE_ENTRIES: usize = 20_000;
@@ -267,13 +269,26 @@ impl ForgeAuthorizer {
     }
 
     async fn decide(&self, question: &Question<'_>) -> AuthDecision {
-        let Question { url, repository, access, credentials, address } = question;
+        let Question { url, repository, credentials, .. } = question;
         // An upstream knows no IDs, so the creation of its mirror needs no new decision.
         let key = cache_key(url.as_str(), repository.filter(|_| !self.is_upstream()), *credentials);
-        let asked_at = Instant::now();
-        if let Some(cached) = self.cached(&key, asked_at) {
-            return cached;
+        let is_grace = |grant: &UpstreamGrant| grant.allowed.is_none();
+        match self.cached(&key, Instant::now()) {
+            // If the forge is back, its reader must not get old refs.
+            Some(AuthDecision::Allowed(cached))
+                if cached.upstream.as_deref().is_some_and(is_grace) =>
+            {
+                let decision = tokio::time::timeout(RETRY_TIMEOUT, self.decide_anew(question, key));
+                decision.await.unwrap_or(AuthDecision::Allowed(cached))
+            }
+            Some(cached) => cached,
+            None => self.decide_anew(question, key).await,
         }
+    }
+
+    async fn decide_anew(&self, question: &Question<'_>, key: CacheKey) -> AuthDecision {
+        let Question { url, repository, access, credentials, address } = question;
+        let asked_at = Instant::now();
         let login = Login::of(*credentials);
         let may_compare =
             || !login.is_guessable || self.passwords.allows_lookup(*address, &login.unkeyed());
@@ -311,10 +326,8 @@ impl ForgeAuthorizer {
                 else {
                     return AuthDecision::Unavailable;
                 };
-                // So that not every request waits for a forge that hangs.
-                let ttl = asked_at.elapsed().max(Duration::from_secs(1)).min(self.cache_ttl);
-                self.cache_decision(key, &decision, Instant::now() + ttl);
-                return decision;
+                // It is cached, so that not every request waits long for a forge that hangs.
+                decision
             }
         };
         self.cache_decision(key, &decision, Instant::now() + self.cache_ttl);

@@ -22,6 +22,7 @@ use super::recheck::Proof;
 use super::{Backend, GitCall, GitError, GitResponse, LfsCall, LfsRequest};
 use crate::authorize::{AuthDecision, AuthTarget};
 
+const RECHECK_AFTER: Duration = Duration::from_secs(5);
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
 /// For the start of a response, and for each later block. Git sends keepalives every 5 s.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -120,6 +121,17 @@ impl Backend {
         }
     }
 
+    /// Authorizes the request again. Returns `None` unless the client may still read.
+    async fn may_relay(&self, context: &RequestContext) -> Option<bool> {
+        let route = self.route_cache.resolve(&context.target).await.ok().flatten();
+        match context.claim.decide(AuthTarget::resolved(&context.target, route.as_deref())).await {
+            AuthDecision::Allowed(allowance) | AuthDecision::UpstreamOnly(allowance) => {
+                Some(allowance.upstream.is_some_and(|grant| grant.can_relay()))
+            }
+            _ => None,
+        }
+    }
+
     /// Returns the body of a successful response whose media type starts with `media`.
     async fn send(
         &self,
@@ -127,6 +139,11 @@ impl Backend {
         request: RequestBuilder,
         media: &str,
     ) -> Result<ByteStream, GitError> {
+        // A forge that has begun to hang during the wait for a pull would double that wait.
+        if context.arrived.elapsed() >= RECHECK_AFTER && self.may_relay(context).await != Some(true)
+        {
+            return Err(failed("it does not answer"));
+        }
         let client = &context.client;
         let slot = self.mirror_waits.relays.acquire(client, QUEUE_TIMEOUT).await;
         let slot = slot.map_err(|limit| GitError::Overloaded(limit.to_string()))?;
@@ -144,13 +161,9 @@ impl Backend {
                 {
                     forge.forget(credentials.as_ref());
                 }
-                let route = self.route_cache.resolve(&context.target).await.ok().flatten();
-                let target = AuthTarget::resolved(&context.target, route.as_deref());
-                return Err(match context.claim.decide(target).await {
-                    AuthDecision::Allowed(_) | AuthDecision::UpstreamOnly(_) => {
-                        failed(&format!("it returned {}", response.status()))
-                    }
-                    _ => GitError::NotFound,
+                return Err(match self.may_relay(context).await {
+                    Some(_) => failed(&format!("it returned {}", response.status())),
+                    None => GitError::NotFound,
                 });
             }
             status => return Err(failed(&format!("it returned {status}"))),

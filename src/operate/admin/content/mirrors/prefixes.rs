@@ -193,7 +193,8 @@ async fn make_writable(
     };
     let preview = format!(
         "{mirrors} of {pattern} would accept pushes. The forge's tokens and its anonymous readers \
-         would lose access; {recent}. trued's own tokens and keys would keep theirs"
+         would lose access; {recent}. trued's own tokens and keys would keep theirs, but only \
+         under the exact spelling that `trued mirror list` shows"
     );
     let stop_mirrors = async || {
         let mut below = MirrorsBelow::new(prefix);

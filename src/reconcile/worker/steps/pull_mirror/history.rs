@@ -23,8 +23,8 @@ use crate::Worker;
 
 const DENIED: &str = "the upstream refuses pulls, so its tokens cannot read the mirror: check the \
     stored credentials, or run `trued repo remove` if it is gone";
-const GONE: &str = "the upstream lacks the repository, or hides it from the stored credentials; \
-    the copy stays until `trued repo remove`";
+const GONE: &str = "the upstream lacks the repository, has moved it out of the prefix, or hides it \
+    from the stored credentials; the copy stays until `trued repo remove`";
 pub(super) const EMPTIED: &str = "the upstream was found empty, so its tokens cannot read the \
     mirror until `trued mirror accept` or `trued repo remove`";
 pub(super) const UNRELATED: &str = "the upstream's history was replaced, so its tokens cannot read the \
