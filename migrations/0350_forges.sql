@@ -23,13 +23,18 @@ CREATE TABLE forge_readers (
 CREATE INDEX forge_readers_by_repository ON forge_readers (repository_id);
 CREATE INDEX forge_readers_by_expiry ON forge_readers (expires_at);
 
--- What forges have refused lately, which routers and workers must not provoke again.
+-- What forges have refused lately, and what that has cost clients. The subject of each kind:
+--   login       the client's address, or a digest of the stored credentials
+--   rate-limit  the host that has asked pulls to wait
+--   delay       the login subject whose failures have made other logins wait
+--   unmirrored  the name that was relayed because it has got no mirror
 CREATE TABLE forge_refusals (
-    kind       TEXT NOT NULL,    -- login or rate-limit
-    subject    TEXT NOT NULL,    -- a client's address or stored credentials; for a limit, the host
+    kind       TEXT NOT NULL,    -- login, rate-limit, delay or unmirrored
+    subject    TEXT NOT NULL,    -- depends on the kind
     refused_at BIGINT NOT NULL,  -- time of the response
     expires_at BIGINT NOT NULL   -- until when it counts
 );
+CREATE INDEX forge_refusals_by_subject ON forge_refusals (kind, subject);
 
 --- One row for each mirror that the tokens of its upstream cannot read.
 ---

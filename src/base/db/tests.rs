@@ -37,6 +37,7 @@ mod expiry;
 mod facts;
 mod findings;
 mod floods;
+mod forge_readers;
 mod forking;
 mod history;
 mod inventory;

@@ -117,6 +117,7 @@ pub const PUBLISHED: &[Relation] = &[
     internal("finding_history", REPLICA, "The table behind closed_findings"),
     internal("findings", REPLICA, "The table behind open_findings"),
     internal("fleet_settings", NONE, "Default and minimum factors, routing rules and stores"),
+    internal("forge_refusals", NONE, "Recent failed logins, limits and relays of forges"),
     internal("goal_states", NONE, "The table behind goal_status"),
     internal("imports", NONE, "Unfinished imports and forks"),
     internal("inventory_drift", REPLICA, "Differences between a disk and the database"),
@@ -154,7 +155,7 @@ pub const PUBLISHED: &[Relation] = &[
 ];
 
 /// Tables that only trued reads, such as keys, passwords and migration metadata.
-pub const PRIVATE: [&str; 28] = [
+pub const PRIVATE: [&str; 27] = [
     "_sqlx_migrations",
     "bases",
     "components",
@@ -162,7 +163,6 @@ pub const PRIVATE: [&str; 28] = [
     "due_records",
     "fleet",
     "forge_readers",
-    "forge_refusals",
     "former_names",
     "goals_role",
     "leases",

@@ -11,6 +11,7 @@ pub mod http;
 pub mod leased_cache;
 pub mod lfs;
 pub mod metrics;
+mod queries;
 mod recent_reads;
 mod request_history;
 pub mod route_cache;

@@ -21,7 +21,15 @@ def reads_do_not_wait():
         same([tip("acme/app", "ann"), advertise("acme/absent", "ann")[0]], [old, 404])
         token = trued("token", "create", "ci", "--kind", "git", "--read", "**").stdout.strip()
         same(tip("acme/app", token), old)
+        forge.create("acme/old", [STORED])
+        narrow = trued("token", "create", "narrow", "--kind", "git", "--read", "acme/old").stdout.strip()
+        same(advertise("acme/old", narrow)[0], 200)
+        (forge.root / "acme/old.git").rename(forge.root / "acme/new.git")
+        forge.readers["acme/new"] = forge.readers.pop("acme/old")
+        forge.moved["acme/old"] = "acme/new"
+        same(advertise("acme/old", narrow)[0], 404)
         link.cut()
+        same([advertise("acme/old", secret)[0] for secret in [narrow, token]], [404, 200])
         pushed = forge.commit("acme/app")
         for _ in range(3):
             start = time.monotonic()

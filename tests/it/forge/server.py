@@ -34,6 +34,7 @@ class Forge(http.server.ThreadingHTTPServer):
         self.lfs_status = 200
         self.ignores_case = False
         self.failed_logins = 0
+        self.latency = 0
         # After this many, it refuses everyone.
         self.ban_after = float("inf")
         # Requests hang while this is clear.
@@ -91,6 +92,7 @@ class Handler(http.server.BaseHTTPRequestHandler):
             token = base64.b64decode(token).decode().partition(":")[2] or None
         forge.requests.append((token, self.path))
         forge.answers.wait()
+        time.sleep(forge.latency)
         path, _, query = self.path.partition("?")
         path = path.lower() if forge.ignores_case else path
         name, _, rest = path[1:].partition(".git/")

@@ -37,6 +37,8 @@ pub struct Route {
     /// may then have missed pushes.
     pub is_fallback: bool,
     pub is_mirror: bool,
+    /// The name to which a mirror's upstream redirects. A reader needs access to that name too.
+    pub renamed_to: Option<String>,
     /// The version of the repository's record.
     pub record_version: Option<i64>,
 }
@@ -54,6 +56,7 @@ impl Route {
             voter_count: 0,
             is_fallback: false,
             is_mirror: false,
+            renamed_to: None,
             record_version: None,
         }
     }
@@ -85,6 +88,7 @@ struct RouteRow {
     voter_count: u32,
     has_git_namesake: bool,
     is_mirror: bool,
+    renamed_to: Option<String>,
     record_version: i64,
     in_sync: bool,
     /// The replica's version, if it is ahead of the database.
@@ -105,6 +109,7 @@ impl<R: EngineRow> sqlx::FromRow<'_, R> for RouteRow {
             in_sync: in_sync == Some(true),
             has_git_namesake: row.read("has_git_namesake")?,
             is_mirror: row.read("is_mirror")?,
+            renamed_to: row.read("renamed_to")?,
             record_version: row.read("record_version")?,
             version_ahead: row.read("version_ahead")?,
             replica: replica_from_row(row)?,
@@ -125,6 +130,8 @@ pub async fn by_name(db: &Database, name: &str, fallback: &str) -> Result<Option
                        IS NOT NULL AS has_git_namesake,
                      (SELECT m.repository_id FROM mirrors m WHERE m.repository_id = r.id)
                        IS NOT NULL AS is_mirror,
+                     (SELECT m.renamed_to FROM mirrors m WHERE m.repository_id = r.id)
+                       AS renamed_to,
                      (SELECT l.version
                         FROM replicas_ahead l
                        WHERE l.repository_id = r.id
@@ -154,6 +161,7 @@ pub async fn by_name(db: &Database, name: &str, fallback: &str) -> Result<Option
     let mut route = Route {
         has_git_namesake: first.has_git_namesake,
         is_mirror: first.is_mirror,
+        renamed_to: first.renamed_to.clone(),
         record_version: Some(first.record_version),
         refs: first.refs,
         version_ahead,

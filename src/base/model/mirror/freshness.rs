@@ -32,8 +32,6 @@ pub struct PullState {
     pub error: Option<String>,
     /// When a reader may cause the next pull after that failure.
     pub retry_at: Timestamp,
-    /// The name that the repository has at its upstream, if that is another one.
-    pub renamed_to: Option<String>,
     /// Whether it was never pulled or pushed to, so that its refs may only seem to be empty.
     pub is_blank: bool,
 }

@@ -13,15 +13,18 @@
 //! denies.
 
 mod logins;
+mod relays;
 mod replies;
 mod store;
 mod upstreams;
 
 use super::{Access, Allowance, AuthDecision, AuthTarget, ClientCredentials, ssh_identity};
+use crate::turns::Turns;
 use anyhow::Context as _;
 use hashlink::LruCache;
 use logins::Logins;
 use parking_lot::Mutex;
+use relays::{CONNECT_TIMEOUT, Peer, RelayClients};
 use replies::Reply;
 use reqwest::{Method, RequestBuilder, Url};
 use std::net::IpAddr;
@@ -37,7 +40,6 @@ use upstreams::Upstreams;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// For a forge that has just been found down.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(1);
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of cached decisions. Using one does not postpone its expiry.
 const MAX_CACHE_ENTRIES: usize = 20_000;
 /// The passwords that one address may have compared with the stored ones in a minute. The forge's
@@ -59,9 +61,11 @@ pub struct ForgeAuthorizer {
     cache_ttl: Duration,
     grace: Duration,
     cache: Mutex<LruCache<CacheKey, CachedDecision>>,
+    asking: Turns<CacheKey, ()>,
     /// The router sets it when it starts.
     store: Option<Store>,
     logins: Logins,
+    relay_clients: RelayClients,
     passwords: CreationQuota,
 }
 
@@ -70,15 +74,15 @@ pub struct ForgeAuthorizer {
 pub struct UpstreamGrant {
     /// `None` if the upstream is down, and the client is within its grace period.
     allowed: Option<Allowed>,
-    /// The URL of the repository that has just accepted the credentials, if reads may go there.
-    relay_url: Option<String>,
+    /// The repository that has just accepted the credentials, if reads may go there.
+    peer: Option<Peer>,
     /// Whether no pull has shown yet that the mirror holds the repository that the client may read.
     pub(crate) needs_pull: bool,
 }
 
 impl UpstreamGrant {
     pub(crate) const fn can_relay(&self) -> bool {
-        self.relay_url.is_some()
+        self.peer.is_some()
     }
 }
 
@@ -137,8 +141,10 @@ impl ForgeAuthorizer {
             cache_ttl,
             grace: Duration::ZERO,
             cache: Mutex::new(LruCache::new(MAX_CACHE_ENTRIES)),
+            asking: Turns::default(),
             store: None,
             logins: Logins::default(),
+            relay_clients: RelayClients::new(roots.clone()),
             passwords: CreationQuota::over(Duration::from_mins(1), MAX_PASSWORDS),
         })
     }
@@ -199,7 +205,7 @@ impl ForgeAuthorizer {
             _ => return AuthDecision::Hidden,
         };
         let Some(grant) = &mut allowance.upstream else { return AuthDecision::Hidden };
-        grant.relay_url.take_if(|_| mirror.keeps_refs);
+        grant.peer.take_if(|_| mirror.keeps_refs);
         if mirror.is_distrusted {
             return match grant {
                 _ if grant.can_relay() => AuthDecision::UpstreamOnly(allowance),
@@ -246,7 +252,7 @@ impl ForgeAuthorizer {
         path: &str,
     ) -> Option<RequestBuilder> {
         grant.allowed.as_ref().filter(|allowed| allowed.login == Login::of(credentials))?;
-        let request = self.http.request(method, format!("{}{path}", grant.relay_url.as_ref()?));
+        let request = self.relay_clients.request(grant.peer.as_ref()?, method, path)?;
         Some(match credentials.and_then(ClientCredentials::header) {
             Some(header) => request.header(reqwest::header::AUTHORIZATION, header),
             None => request,
@@ -282,7 +288,16 @@ impl ForgeAuthorizer {
                 decision.await.unwrap_or(AuthDecision::Allowed(cached))
             }
             Some(cached) => cached,
-            None => self.decide_anew(question, key).await,
+            None if self.cache_ttl.is_zero() => self.decide_anew(question, key).await,
+            None => {
+                // Clones at once share an answer. An outage is not cached, so the wait is short.
+                let asking = self.asking.of(key);
+                let _turn = tokio::time::timeout(RETRY_TIMEOUT, asking.lock()).await;
+                match self.cached(&key, Instant::now()) {
+                    Some(cached) => cached,
+                    None => self.decide_anew(question, key).await,
+                }
+            }
         }
     }
 
@@ -297,17 +312,17 @@ impl ForgeAuthorizer {
                 if !may_compare() {
                     return AuthDecision::Unavailable;
                 }
-                self.logins.limit(store, login, *address, self.ask(question, *credentials)).await
+                let request = self.advertisement(url, *credentials);
+                self.logins.limit(store, login, *address, request).await
             }
             _ => self.ask(question, *credentials).await,
         };
         let allowed = Allowed { login, question: url.to_string(), asked_at };
         let read = repository.filter(|_| *access == Some(Access::Read));
         let decision = match reply {
-            Reply::Advertised(location) => {
-                let relay_url = location.as_str().rsplit_once("/info/refs?");
-                let relay_url = relay_url.map(|(repository, _)| repository.to_owned());
-                let grant = UpstreamGrant { allowed: Some(allowed), relay_url, needs_pull: true };
+            Reply::Advertised(peer) => {
+                let peer = Some(peer);
+                let grant = UpstreamGrant { allowed: Some(allowed), peer, needs_pull: true };
                 let allowance = self.user_of(*credentials).as_str().into();
                 AuthDecision::Allowed(Allowance { upstream: Some(grant.into()), ..allowance })
             }
@@ -337,9 +352,20 @@ impl ForgeAuthorizer {
     async fn ask(&self, question: &Question<'_>, credentials: Option<&ClientCredentials>) -> Reply {
         let Question { url, access, .. } = question;
         if self.is_upstream() {
-            return replies::request_advertisement(&self.http, url, credentials).await;
+            return self.advertisement(url, credentials).await;
         }
         replies::request_decision(&self.http, url, access.is_some(), credentials).await
+    }
+
+    fn advertisement(
+        &self,
+        url: &Url,
+        credentials: Option<&ClientCredentials>,
+    ) -> impl Future<Output = Reply> + use<> {
+        let http = self.http.clone();
+        let url = url.clone();
+        let credentials = credentials.cloned();
+        async move { replies::request_advertisement(&http, &url, credentials.as_ref()).await }
     }
 
     /// Stores a denial, or an allowed read of the repository `read`.
@@ -396,7 +422,7 @@ impl ForgeAuthorizer {
         {
             return None;
         }
-        let grant = UpstreamGrant { allowed: None, relay_url: None, needs_pull: false };
+        let grant = UpstreamGrant { allowed: None, peer: None, needs_pull: false };
         let upstream = self.is_upstream().then(|| grant.into());
         Some(AuthDecision::Allowed(Allowance { upstream, ..standing.user_name.as_str().into() }))
     }
@@ -510,10 +536,11 @@ mod tests {
         let shutdown = Shutdown::new();
         let (request_count, forge) = forge(&shutdown, Duration::from_mins(1)).await;
         let credentials = ClientCredentials::parse("Bearer x").unwrap();
+        let read = || forge.authorize(Access::Read, target("a b/ü"), Some(&credentials), ADDRESS);
         for _ in 0..3 {
-            let decision =
-                forge.authorize(Access::Read, target("a b/ü"), Some(&credentials), ADDRESS).await;
-            assert_eq!(decision, AuthDecision::Allowed("alice".into()));
+            for decision in futures::future::join_all([read(), read(), read()]).await {
+                assert_eq!(decision, AuthDecision::Allowed("alice".into()));
+            }
         }
         assert_eq!(request_count.load(Ordering::Relaxed), 1);
         assert_eq!(

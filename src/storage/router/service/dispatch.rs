@@ -18,15 +18,21 @@ pub(super) async fn dispatch(
     mut request: AuthorizedRequest,
 ) -> Result<GitResponse, Rejection> {
     let awaited = await_mirror(&backend, &mut request).await;
-    let AuthorizedRequest { context, route, call, is_upstream_only, .. } = &mut request;
+    let AuthorizedRequest { context, route, prefix, call, is_upstream_only, .. } = &mut request;
     let has_copy = awaited.is_ok() && matches!(route, Ok(Some(_)));
     // A mirror that is behind still has most LFS objects, and relays only the others.
     let suffices = has_copy && (awaited == Ok(None) || matches!(call, GitCall::Lfs(_)));
     if !suffices && call.is_relayable() && context.can_relay() {
         match backend.relay(context, call).await {
             Ok(response) => {
-                if *is_upstream_only && matches!(call, GitCall::AdvertiseFetch) {
-                    backend.record_relay(context).await;
+                match call {
+                    GitCall::AdvertiseFetch if *is_upstream_only => {
+                        backend.record_relay(context).await;
+                    }
+                    GitCall::AdvertiseFetch if prefix.is_some() && matches!(route, Ok(None)) => {
+                        backend.record_unmirrored(context).await;
+                    }
+                    _ => {}
                 }
                 return Ok(response);
             }

@@ -1,17 +1,14 @@
 //! Lets the clients that wait for one mirror or one name share their queries.
 
-use std::time::Duration;
-
 use tokio::time::{Instant, timeout};
 use trued_model::Timestamp;
 use trued_model::id::RepositoryId;
 use trued_model::mirror::PullState;
 use trued_runtime::fair_share::FairSemaphore;
 
+use crate::queries::QUERY_TIMEOUT;
 use crate::turns::Turns;
 
-/// A database that takes longer counts as down, as for a route.
-pub(super) const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Relays that one router runs at once, so that a burst of clones cannot all go to the forge.
 const MAX_RELAYS: usize = 16;
 const MAX_WAITING_RELAYS: usize = 1_000;
@@ -77,6 +74,7 @@ impl Watch {
 mod tests {
     use super::*;
     use std::future::{pending, ready};
+    use std::time::Duration;
 
     #[tokio::test(start_paused = true)]
     async fn queued_readers_share_one_timeout_and_later_ones_ask_again() {

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
+use trued_db::access::forge_refusals;
 use trued_db::serving::routing::Route;
 use trued_db::storage::mirrors::{holds, lookups, prefixes, reads};
 use trued_model::goal::GoalEvent;
@@ -22,9 +23,10 @@ use trued_replication::push::AccessCheck as _;
 
 use super::context::RequestContext;
 use super::error::LOOKUP_FAILED_MESSAGE;
-use super::mirror_waits::{QUERY_TIMEOUT, Watch};
+use super::mirror_waits::Watch;
 use super::{Backend, GitError};
 use crate::authorize::{Access, AuthTarget};
+use crate::queries::{QUERY_TIMEOUT, quickly};
 
 /// Time between looks at a mirror or a lookup, however many clients wait for it.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -70,14 +72,18 @@ impl Backend {
         let is_new =
             need != Need::Latest && context.upstream_grant().is_some_and(|grant| grant.needs_pull);
         let need = if is_new { Need::FirstRead } else { need };
-        let (step, state) = self.follow_pulls(&route, need, context.arrived, can_relay).await;
-        let is_current = state.is_some();
+        let step = self.follow_pulls(&route, need, context.arrived, can_relay).await;
+        let is_current = step.is_some();
+        let step = step.unwrap_or_else(|| without_database(&route, need));
+        // This also leaves the pull's result in the cache, for an outage of the database.
+        let mut route = route;
+        if is_current {
+            let current = self.route_cache.resolve(&context.target).await.ok().flatten();
+            route = current.filter(|current| current.id == route.id).unwrap_or(route);
+        }
         if context.upstream_grant().is_none()
-            && let Some(name) = state.and_then(|state| state.renamed_to)
-            && !context
-                .claim
-                .allows(Access::Read, AuthTarget { name: &name, id: Some(route.id) })
-                .await
+            && let Some(name) = &route.renamed_to
+            && !context.claim.allows(Access::Read, AuthTarget { name, id: Some(route.id) }).await
         {
             return Err(GitError::NotFound);
         }
@@ -104,17 +110,13 @@ impl Backend {
             }
             ReadStep::Serve | ReadStep::Wait => None,
         };
-        if !is_current {
-            return Ok(Awaited { route, warning });
-        }
         if is_new
+            && is_current
             && let Some(forge) = context.claim.authorizer.forge()
             && let Some(allowance) = context.claim.granted.get()
         {
             forge.confirm(allowance, route.id).await;
         }
-        let current = self.route_cache.resolve(&context.target).await.ok().flatten();
-        let route = current.filter(|current| current.id == route.id).unwrap_or(route);
         Ok(Awaited { route, warning })
     }
 
@@ -138,22 +140,28 @@ impl Backend {
 
     /// Notes that the upstream has served a client who may not read its mirror.
     pub(super) async fn record_relay(&self, context: &RequestContext) {
-        let record = holds::record_relay(&self.creator.database, context.target.bare_name());
-        if matches!(tokio::time::timeout(QUERY_TIMEOUT, record).await, Ok(Ok(true))) {
+        let db = &self.creator.database;
+        if quickly(db, holds::record_relay(db, context.target.bare_name())).await == Some(true) {
             self.push_coordinator.reconcile_trigger.raise(GoalEvent::Requested);
         }
     }
 
-    /// Also returns the last state, unless the database has not answered.
+    /// Notes that the upstream has served a name that has got no mirror.
+    pub(super) async fn record_unmirrored(&self, context: &RequestContext) {
+        let db = &self.creator.database;
+        quickly(db, forge_refusals::record_unmirrored(db, context.target.bare_name())).await;
+    }
+
+    /// Returns `None` if the database has not answered.
     async fn follow_pulls(
         &self,
         route: &Route,
         need: Need,
         arrived: Instant,
         can_relay: bool,
-    ) -> (ReadStep, Option<PullState>) {
+    ) -> Option<ReadStep> {
         if route.is_fallback {
-            return (without_database(route, need), None);
+            return None;
         }
         let db = &self.creator.database;
         let watch = self.mirror_waits.pulls.of(route.id);
@@ -187,14 +195,13 @@ impl Backend {
                 }
                 // The fetch's pack is where git can be told that its first request got old refs.
                 match state.next_step(state.needed(Duration::ZERO), Duration::ZERO) {
-                    old @ ReadStep::ServeOld(_) if need == Need::FollowUp => Some((old, state)),
-                    _ => Some((step, state)),
+                    old @ ReadStep::ServeOld(_) if need == Need::FollowUp => Some(old),
+                    _ => Some(step),
                 }
             };
             match look.await {
-                Some((ReadStep::Wait, _)) => {}
-                Some((step, state)) => return (step, Some(state)),
-                None => return (without_database(route, need), None),
+                Some(ReadStep::Wait) => {}
+                step => return step,
             }
             since = Instant::now();
             tokio::time::sleep(POLL_INTERVAL).await;

@@ -12,7 +12,6 @@ pub async fn pull_state(db: &Database, id: RepositoryId) -> Result<Option<PullSt
     // A repository is created at version 1.
     let sql = r"/* mirror_reads::pull_state */
         SELECT c.now, m.pulled_at, m.requested_at, m.max_staleness_ms, m.error, m.retry_at,
-               m.renamed_to,
                CASE
                  WHEN m.awaited_since > COALESCE(m.pulled_at, 0) THEN m.awaited_since
                END AS awaited_since,

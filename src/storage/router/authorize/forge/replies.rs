@@ -6,6 +6,7 @@ use trued_model::client::MAX_USER_CHARS;
 use trued_model::operator::Operator;
 use trued_runtime::telemetry::with_causes;
 
+use super::relays::Peer;
 use crate::authorize::{AuthDecision, ClientCredentials, ssh_identity};
 
 /// Optional response header that names the authorized user.
@@ -22,8 +23,8 @@ const MAX_REDIRECTS: usize = 5;
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Reply {
     Decided(AuthDecision),
-    /// The forge lets the client read the repository, whose advertisement is at this URL.
-    Advertised(Url),
+    /// The forge lets the client read the repository.
+    Advertised(Peer),
     /// A 429, which a client can provoke for its own credentials.
     Limited,
     Down,
@@ -69,7 +70,9 @@ pub(super) async fn request_advertisement(
             header(CONTENT_TYPE).is_some_and(|media| media.starts_with(ADVERTISEMENT_TYPE));
         let target = header(LOCATION).and_then(|location| url.join(location).ok());
         match (response.status(), target) {
-            (StatusCode::OK, _) if is_advertisement => return Reply::Advertised(url),
+            (StatusCode::OK, _) if is_advertisement => {
+                return Reply::Advertised(Peer { url, address: response.remote_addr() });
+            }
             (StatusCode::UNAUTHORIZED, _) => return Reply::Decided(AuthDecision::Unauthenticated),
             (status, Some(target))
                 if status.is_redirection() && target.origin() == url.origin() =>

@@ -7,16 +7,15 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use parking_lot::Mutex;
 use tokio::sync::OnceCell;
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 use trued_db::Database;
 use trued_db::access::forge_readers::{self, Reader, Standing};
 use trued_db::access::secrets::{self, Secret};
 use trued_model::id::RepositoryId;
 
 use crate::authorize::ClientCredentials;
+use crate::queries::quickly;
 
-/// As for the routes that are served while the database is down.
-const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 /// A secret of this length is taken for a token, which needs no user and cannot be guessed.
 const MIN_TOKEN_LEN: usize = 20;
 /// A reader who is forgotten needs one more pull.
@@ -73,17 +72,6 @@ pub(super) struct Store {
     key: OnceCell<[u8; 32]>,
     /// Denials that met an outage of the database. `None` stands for all repositories.
     unwritten: Mutex<HashSet<(Login, Option<RepositoryId>)>>,
-}
-
-/// Returns `None` if the database is down, fails or is slow.
-pub(super) async fn quickly<T>(
-    db: &Database,
-    query: impl Future<Output = trued_db::Result<T>>,
-) -> Option<T> {
-    if db.health().is_down() {
-        return None;
-    }
-    timeout(QUERY_TIMEOUT, query).await.ok()?.ok()
 }
 
 impl Store {

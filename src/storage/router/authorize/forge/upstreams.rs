@@ -7,7 +7,7 @@ use trued_db::storage::mirrors::prefixes;
 use trued_db::storage::mirrors::reads::{self, UpstreamState};
 use trued_model::mirror::split_url;
 
-use super::store::quickly;
+use crate::queries::quickly;
 
 /// Stands for the path of a repository in `router.authorizer`.
 const PLACEHOLDER: &str = "{repository}";

@@ -1,0 +1,38 @@
+//! Tests of what routers store about a forge's clients.
+
+use std::time::Duration;
+
+use super::{fileservers, on_each_engine, repository};
+use crate::Engine;
+use crate::access::forge_readers::{Reader, allow, standing};
+use crate::access::forge_refusals::{claim_login, failed_logins, withdraw_login};
+use crate::reconcile::{recovery_hold, scans};
+
+on_each_engine! {
+    async fn recovery_and_failover_end_all_grace(db) {
+        let on = fileservers(db, 3).await;
+        let id = repository(db, "app", 3, &on).await.id;
+        let reader = Reader { credential: "digest".to_owned(), question: "url".to_owned() };
+        let grant = async || {
+            allow(db, &reader, id, "ann", Duration::ZERO, Duration::from_hours(1)).await.unwrap();
+        };
+        let has_grace = async || standing(db, &reader, id).await.unwrap().is_some();
+
+        grant().await;
+        assert!(has_grace().await);
+        scans::record_compared(db, on[0]).await.unwrap();
+        assert_eq!(has_grace().await, db.engine() == Engine::Sqlite, "it has no failover");
+
+        grant().await;
+        recovery_hold::begin(db).await.unwrap();
+        assert!(!has_grace().await);
+    }
+
+    async fn one_router_ends_a_pause_of_the_logins(db) {
+        let seen = failed_logins(db, "a").await.unwrap();
+        let claim = claim_login(db, "a", &seen).await.unwrap().unwrap();
+        assert_eq!(claim_login(db, "b", &seen).await.unwrap(), None);
+        withdraw_login(db, "a", claim).await.unwrap();
+        assert!(claim_login(db, "b", &seen).await.unwrap().is_some());
+    }
+}
