@@ -73,6 +73,30 @@ fn wrong_tokens_cannot_get_trued_banned() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
+fn new_token_waits_behind_wrong_ones_and_health_says_so() {
+    run("parity", "new_token_waits_for_its_turn");
+}
+
+#[test]
+#[ignore = "runs with --full"]
+fn tokens_that_expire_together_cannot_get_trued_banned() {
+    run("parity", "many_readers_expire_at_once");
+}
+
+#[test]
+#[ignore = "runs with --full"]
+fn health_names_a_repository_that_is_only_ever_relayed() {
+    run("parity", "lasting_relays_are_reported");
+}
+
+#[test]
+#[ignore = "runs with --full"]
+fn clients_that_hang_up_cannot_get_trued_banned() {
+    run("parity", "clients_leave_before_their_logins_fail");
+}
+
+#[test]
 fn forge_answers_what_its_mirror_cannot() {
     run("parity", "relays_what_the_mirror_lacks");
 }

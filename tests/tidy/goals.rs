@@ -10,11 +10,12 @@ use crate::schema::{describe, describe_table, migrations};
 const MAX_SQL_LINES: usize = 15;
 
 /// Goals about trued's own bookkeeping, which may read tables. There may be at most eight.
-const EXEMPT: [&str; 6] = [
+const EXEMPT: [&str; 7] = [
     "events-delivered",
     "inventory-matches",
     "lookups-finish",
     "pushes-finish",
+    "readers-reach-mirrors",
     // It also carries out an admin's requests to restore a backup.
     "replicas-exist",
     "unreachable-purged",

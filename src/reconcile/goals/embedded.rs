@@ -44,6 +44,7 @@ files!(
     "quarantine-purged",
     "quorums-writable",
     "racks-differ",
+    "readers-reach-mirrors",
     "removals-evacuate",
     "removals-finish",
     "replicas-exist",

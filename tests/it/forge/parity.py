@@ -1,13 +1,17 @@
 """What works at a forge works through its mirror, and outlasts the forge's outage."""
 
 import base64
+import contextlib
 import hashlib
 import hmac
+import http.client
 import json
+import time
 import urllib.parse
+from collections.abc import Iterator
 
-from fleet import (API, Fleet, advertise, count, git, request, run, same, send, shown, trued, url,
-                   wait_until)
+from fleet import (API, ROUTER, Fleet, advertise, count, git, request, run, same, send, shown,
+                   trued, url, wait_until)
 from server import STORED, Forge
 from steps import FRESH, assert_relayed, in_parallel, mirror_acme, notes, tip
 
@@ -18,11 +22,23 @@ def own_token(*options: str) -> str:
     return trued("token", "create", "ci", "--kind", "git", *(options or ["--read", "**"])).stdout.strip()
 
 
-def complaints() -> list[str]:
-    """Returns the mirrors that the goal reports now."""
-    trued("goal", "evaluate", "mirrors-keep-up", check=False)
-    query = "SELECT repository FROM open_findings WHERE goal = 'mirrors-keep-up' ORDER BY 1"
+def complaints(goal: str = "mirrors-keep-up", column: str = "repository") -> list[str]:
+    """Returns what the goal reports now."""
+    trued("goal", "evaluate", goal, check=False)
+    query = f"SELECT {column} FROM open_findings WHERE goal = '{goal}' ORDER BY 1"
     return [row[0] for row in shown("sql", query)["rows"]]
+
+
+@contextlib.contextmanager
+def trying(name: str, tokens: list[str]) -> Iterator[None]:
+    """Sends a request with each token, and hangs up at the end without reading the responses."""
+    with contextlib.ExitStack() as clients:
+        for token in tokens:
+            client = clients.enter_context(contextlib.closing(http.client.HTTPConnection(ROUTER)))
+            login = base64.b64encode(f"ci:{token}".encode()).decode()
+            client.request("GET", f"/{name}.git/info/refs?service=git-upload-pack",
+                           headers={"Authorization": f"Basic {login}"})
+        yield
 
 
 def fresh_after_an_outage() -> None:
@@ -99,20 +115,80 @@ def nobody_gets_trued_banned() -> None:
             same(in_parallel(lambda name: tip(name, token), names), tips)
         wrong = [f"wrong-{number}" for number in range(80)]
         forge.deleted_tokens.update(wrong)
-        statuses = in_parallel(lambda token: advertise(names[0], token)[0], wrong[:40])
-        statuses += [advertise(names[0], token)[0] for token in wrong[40:]]
-        same(set(statuses), {404, 503})
-        forge.deleted_tokens.add("expires")
-        for _ in range(5):
-            assert all(advertise(name, "expires")[0] != 200 for name in names)
+        with trying(names[0], wrong):
+            wait_until("the first ones have failed", lambda: forge.failed_logins >= 5)
+            forge.deleted_tokens.add("expires")
+            for _ in range(5):
+                assert all(advertise(name, "expires")[0] != 200 for name in names)
+            same([tip(name, "ann") for name in names], tips)
         assert forge.failed_logins < 20, forge.failed_logins
-        same([tip(name, "ann") for name in names], tips)
 
         # Nor does a stored token that has expired, however many pulls are wanted.
         forge.deleted_tokens.add(STORED)
         wait_until("pulls pause", lambda: [trued("mirror", "sync", name) for name in names]
                    and count("mirror_status WHERE error LIKE '%keeps rejecting%'") == len(names))
         assert forge.failed_logins < 30, forge.failed_logins
+
+
+def new_token_waits_for_its_turn() -> None:
+    forge = Forge()
+    head = forge.create("acme/app", [STORED, "ann", "bob"])
+    with Fleet(authorizer=forge.authorizer):
+        mirror_acme(forge)
+        wrong = [f"wrong-{number}" for number in range(5)]
+        forge.deleted_tokens.update(wrong)
+        same({advertise("acme/app", token)[0] for token in wrong}, {404})
+        same(complaints("readers-reach-mirrors", "reason"), [])
+        same(in_parallel(lambda token: tip("acme/app", token), ["ann", "bob"]), [head] * 2)
+        [reason] = complaints("readers-reach-mirrors", "reason")
+        assert "127.0.0.1" in reason, reason
+        same(count("forge_refusals WHERE kind = 'login'"), 5, "an accepted login is no failure")
+
+
+def many_readers_expire_at_once() -> None:
+    forge = Forge()
+    tokens = [f"job-{number}" for number in range(60)]
+    head = forge.create("acme/app", [STORED, *tokens])
+    with Fleet(authorizer=forge.authorizer, authorizer_cache="0s"):
+        mirror_acme(forge)
+        same(in_parallel(lambda token: tip("acme/app", token), tokens), [head] * 60)
+        forge.deleted_tokens.update(tokens)
+        forge.latency = 0.2
+        with trying("acme/app", tokens):
+            wait_until("the first ones have failed", lambda: forge.failed_logins >= 10)
+            # The bound is on what does not happen.
+            time.sleep(5)
+        assert forge.failed_logins < 30, forge.failed_logins
+
+
+def clients_leave_before_their_logins_fail() -> None:
+    forge = Forge()
+    forge.create("acme/app", [STORED, "ann"])
+    with Fleet(authorizer=forge.authorizer):
+        mirror_acme(forge)
+        assert tip("acme/app", "ann")
+        forge.latency = 0.3
+        for token in (f"wrong-{number}" for number in range(40)):
+            forge.deleted_tokens.add(token)
+            with trying("acme/app", [token]):
+                time.sleep(0.1)
+        assert 5 <= forge.failed_logins < 15, forge.failed_logins
+
+
+def lasting_relays_are_reported() -> None:
+    forge = Forge()
+    head = forge.create("acme/private", ["ann"])
+    with Fleet(authorizer=forge.authorizer):
+        mirror_acme(forge)
+        same((tip("acme/private", "ann"), advertise("acme/absent", "ann")[0]), (head, 404))
+        same(complaints("readers-reach-mirrors", "subject"), [])
+        trued("policy", "set", "goals.readers-reach-mirrors.param.lasting=1s", "--yes", "--reason", "a test")
+        wait_until("the name is reported", lambda: tip("acme/private", "ann")
+                   and complaints("readers-reach-mirrors", "subject") == ["key:acme/private"])
+        same(shown("status", check=False)["health"]["level"], "HEALTH_WARN")
+        forge.readers["acme/private"].add(STORED)
+        wait_until("the mirror ends the finding", lambda: tip("acme/private", "ann")
+                   and complaints("readers-reach-mirrors", "subject") == [])
 
 
 def relays_what_the_mirror_lacks() -> None:
@@ -273,7 +349,9 @@ def webhooks() -> None:
                              (gitlab, "X-Gitlab-Token"), (github, "Authorization")]:
                 old = tip(name)
                 pushed = forge.commit(name)
-                same((deliver(hook, secrets[other], *delivery), tip(name)), (401, old))
+                # A wrong token is refused before the body is read, which a large one would notice.
+                refused = (gitlab, "Authorization") if delivery[1] == "Authorization" else delivery
+                same((deliver(hook, secrets[other], *refused), tip(name)), (401, old))
                 secret = viewer if delivery[1] == "Authorization" else secrets[hook]
                 same((deliver(hook, secret, *delivery), tip(name)), (200, pushed), delivery[1])
         for body in ['{"zen": "a ping"}', '{"repository": {"full_name": "acme/unread"}}']:
