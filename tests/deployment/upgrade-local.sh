@@ -42,6 +42,7 @@ stop
 say "starting the new version"
 start "$trued"
 assert_contents_kept restored/new "$trued"
+move_lfs_objects "$trued"
 wait_until "the fleet is healthy" is_healthy "$trued"
 stop
 say "nothing was lost"

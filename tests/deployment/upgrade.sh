@@ -159,8 +159,21 @@ assert_no_operation_failed() {
     [ ! -s "$work/failed-clones" ] || fail "$(wc -l <"$work/failed-clones") clones failed"
 }
 
+# Pushes a new LFS object, and clones it with all earlier ones.
+transfer_lfs_objects() {
+    echo "$SRANDOM" >"$work/media/$SRANDOM.bin"
+    git_lfs -C "$work/media" add .
+    git_lfs -C "$work/media" commit --quiet --message 'Add a large file'
+    git_lfs -C "$work/media" lfs push --all "$origin/media.git" main >/dev/null || fail "an LFS upload failed"
+    git -C "$work/media" push --quiet --no-verify "$origin/media.git" main || fail "a push with LFS failed"
+    rm -rf "$work/copy"
+    git_lfs clone --quiet "$origin/media.git" "$work/copy" || fail "a clone with LFS failed"
+    diff --recursive --exclude .git "$work/media" "$work/copy" || fail "LFS objects differ"
+}
+
 wait_for_traffic() {
     local clones
+    transfer_lfs_objects
     clones=$(wc -l <"$work/clones")
     wait_for_pushes 3
     wait_until "3 more clones succeed" has_cloned $((clones + 3))
@@ -195,6 +208,9 @@ done
 apply_policy "${old[@]}"
 export TRUED_RECOVERY__KEY_FILE=$work/recovery.key
 add_contents "127.0.0.1:${port[balancer]}" "${old[@]}"
+"${old[@]}" repo create media >/dev/null
+git init --quiet --initial-branch main "$work/media"
+cp "$work/site/.gitattributes" "$work/media"
 wait_until "the fleet is healthy" is_healthy "${old[@]}"
 start_pusher "$url"
 wait_for_pushes 1
@@ -236,6 +252,10 @@ wait_until "the status shows no skew" status_is 'all(.notes[]; startswith("versi
 assert_contents_kept restored/new "${new[@]}"
 wait_until "the fleet is healthy" is_healthy "${new[@]}"
 
+say "moving the LFS objects to the fileservers"
+move_lfs_objects "${new[@]}"
+wait_for_traffic
+
 say "losing a fileserver"
 start fs-4 "${new[@]}"
 kill -KILL "${pid[fs-3]}"
@@ -244,6 +264,7 @@ wait_until "its replicas are replaced" is_fully_replicated
 git --git-dir "$work"/fs-4/repositories/*/*/"$("${new[@]}" repo show demo -o json | jq .id).git" fsck --no-progress
 wait_until "the fleet is healthy" is_healthy "${new[@]}"
 
+transfer_lfs_objects
 touch "$work/stop-cloner"
 wait "$cloner" || fail "the cloner exited early"
 stop_pusher

@@ -1,11 +1,33 @@
 # What a fleet holds before an upgrade, and the checks that it still holds it. Source this file
 # after lib.sh, and set TRUED_URL and TRUED_TOKEN. Functions take the trued command as PROGRAM...
+#
+# TRUED_TEST_STORE is where the old version keeps LFS objects: `directory`, `s3`, or `default` for
+# its own choice.
 # shellcheck shell=bash
 # shellcheck disable=SC2154
 
 need git-lfs jq
-export TRUED_BACKUP__URL=$work/backups TRUED_LFS__URL=$work/lfs
-mkdir "$TRUED_BACKUP__URL" "$TRUED_LFS__URL"
+export TRUED_BACKUP__URL=$work/backups
+mkdir "$TRUED_BACKUP__URL" "$work/lfs"
+
+start_s3() {
+    local address
+    need minio curl
+    address=127.0.0.1:$(free_port)
+    export AWS_ENDPOINT=http://$address AWS_ALLOW_HTTP=true AWS_REGION=us-east-1
+    export AWS_ACCESS_KEY_ID=trued-test AWS_SECRET_ACCESS_KEY=trued-test-secret
+    HOME=$work MINIO_ROOT_USER=$AWS_ACCESS_KEY_ID MINIO_ROOT_PASSWORD=$AWS_SECRET_ACCESS_KEY \
+        MINIO_BROWSER=off MINIO_UPDATE=off minio server "$work/s3" --address "$address" >"$work/s3.log" 2>&1 &
+    wait_until "the bucket exists" curl -sSf --noproxy '*' -X PUT --aws-sigv4 aws:amz:us-east-1:s3 \
+        --user "$AWS_ACCESS_KEY_ID:$AWS_SECRET_ACCESS_KEY" "$AWS_ENDPOINT/trued"
+}
+
+case ${TRUED_TEST_STORE:-directory} in
+directory) export TRUED_LFS__URL=$work/lfs ;;
+s3) export TRUED_LFS__URL=s3://trued/lfs && start_s3 ;;
+default) ;;
+*) fail "TRUED_TEST_STORE must be directory, s3 or default" ;;
+esac
 
 git_lfs() {
     git -c filter.lfs.process='git-lfs filter-process' -c filter.lfs.required=true \
@@ -51,11 +73,13 @@ add_contents() {
         "$@" repo fork team/site ann/site
         "$@" repo remove team/gone --yes --reason test
         "$@" mirror add mirrors/site "http://$address/team/site.git" --source-token-file "$work/git-token"
+        "$@" mirror add 'cached/*' "http://$address/team" --source-token-file "$work/git-token" --yes
         "$@" branch-rule set main --repo 'team/**' --branch main
         "$@" exception mute BACKLOG_STALLED --for 2h --reason test
         "$@" backup now team/site
     } >"$work/contents.log"
     wait_until "the mirror is pulled" has_site mirrors/site
+    wait_until "the prefix has a mirror" has_site cached/site
     wait_until "team/site is backed up" is_backed_up team/site "$@"
     backed_up_at=$(date --utc --date '1 second' +%FT%TZ)
     backed_up_commit=$(git -C "$work/site" rev-parse main)
@@ -84,12 +108,13 @@ describe_settings() {
     "$@" repo show team/site -o json | jq --sort-keys '{id, labels}'
     "$@" repo show ann/site -o json | jq --sort-keys '{id, labels, parent}'
     "$@" mirror show mirrors/site -o json | jq --sort-keys '{url, refs, interval_ms}'
+    "$@" repo show cached/site -o json | jq .id
 }
 
 # Lists the replicas, and the files in both stores but the marker that workers keep replacing.
 list_stored_files() {
     {
-        find "$TRUED_BACKUP__URL" "$TRUED_LFS__URL" -type f ! -path '*/identity/*'
+        find "$TRUED_BACKUP__URL" "$work/lfs" -type f ! -path '*/identity/*'
         find "$work" -path '*/repositories/*.git' -prune -print 2>/dev/null || true
     } | sort
 }
@@ -111,6 +136,8 @@ assert_contents_kept() {
         || fail "the branch rule allowed a force push"
     "$@" mirror sync mirrors/site >/dev/null
     wait_until "the mirror is pulled with its stored token" has_site mirrors/site
+    "$@" mirror sync cached/site >/dev/null
+    wait_until "the prefix is pulled with its stored token" has_site cached/site
     "$@" backup now team/site >/dev/null
     wait_until "the backup chain is extended" is_backed_up team/site "$@"
     "$@" backup restore team/site --at "$backed_up_at" --name "$restored" >/dev/null
@@ -119,6 +146,14 @@ assert_contents_kept() {
     "$@" repo undelete team/gone --reason test >/dev/null
     wait_until "the removed repository is back" has_site team/gone "$backed_up_commit"
     "$@" repo remove team/gone --yes --reason test >/dev/null
+}
+
+# Usage: move_lfs_objects PROGRAM... Follows "Choose where LFS objects are stored".
+move_lfs_objects() {
+    "$@" lfs store fileservers --reason test --yes --wait --timeout 5m >"$work/move.log" 2>&1 \
+        || fail "the LFS objects were not moved"
+    has_site team/site || fail "team/site has lost its LFS object"
+    has_site ann/site "$backed_up_commit" || fail "the fork has lost its LFS object"
 }
 
 # Usage: is_healthy PROGRAM... Also requires that every goal could be evaluated.
