@@ -66,7 +66,7 @@ macro_rules! releases {
     };
 }
 
-releases!(v0_1_0: "0.1.0", v0_2_0: "0.2.0");
+releases!(v0_1_0: "0.1.0", v0_2_0: "0.2.0", v0_3_0: "0.3.0");
 
 fn open_data_directory(release: Release) {
     let mut up = idle_fleet(&[]);
