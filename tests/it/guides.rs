@@ -69,5 +69,7 @@ fn prose_names_only_commands_that_a_block_runs() {
 fn readme_has_only_the_build_scripts_besides_the_demo() {
     let mut others = commands(README);
     others.retain(|line| !README.contains(&format!("\n$ {line}")));
-    assert_eq!(others, ["script/run", "script/test"]);
+    let install = r#"cargo install --locked --git "file://$PWD" trued"#;
+    let package = "script/package && apt install ./target/debian/trued_*.deb";
+    assert_eq!(others, ["script/run", "script/test", install, package]);
 }
