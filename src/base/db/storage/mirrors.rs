@@ -303,12 +303,16 @@ pub async fn postpone(db: &Database, mirror: &Mirror, delay: Duration) -> Result
     db.write(sql).bind(mirror.repository_id).bind(Millis::from(delay)).execute().await.map(drop)
 }
 
+/// The record's new version stops routers without the database from using an older route.
 pub async fn set_renamed_to(db: &Database, id: RepositoryId, name: Option<&str>) -> Result<()> {
     let sql = r"/* mirrors::set_renamed_to */
         UPDATE mirrors
            SET renamed_to = $2
          WHERE repository_id = $1";
-    db.write(sql).bind(id).bind(name).execute().await.map(drop)
+    let mut tx = Tx::begin(db).await?;
+    records::mark_changed(&mut tx, &[id]).await?;
+    tx.query(sql).bind(id).bind(name).execute().await?;
+    tx.commit().await
 }
 
 /// Returns the upstream of each pull that began before `attempt` and has not ended.

@@ -7,6 +7,8 @@ use crate::Engine;
 use crate::access::forge_readers::{Reader, allow, standing};
 use crate::access::forge_refusals::{claim_login, failed_logins, withdraw_login};
 use crate::reconcile::{recovery_hold, scans};
+use crate::serving::routing;
+use crate::storage::mirrors;
 
 on_each_engine! {
     async fn recovery_and_failover_end_all_grace(db) {
@@ -26,6 +28,14 @@ on_each_engine! {
         grant().await;
         recovery_hold::begin(db).await.unwrap();
         assert!(!has_grace().await);
+    }
+
+    async fn rename_at_the_upstream_outdates_cached_routes(db) {
+        let id = repository(db, "app", 3, &fileservers(db, 3).await).await.id;
+        let route = async || routing::by_name(db, "app", "").await.unwrap().unwrap();
+        let cached = route().await.record_version;
+        mirrors::set_renamed_to(db, id, Some("new")).await.unwrap();
+        assert!(route().await.record_version > cached);
     }
 
     async fn one_router_ends_a_pause_of_the_logins(db) {
