@@ -138,7 +138,11 @@ async fn apply(tx: &mut Tx, revocation: &Revocation) -> Result<()> {
             components::apply_revocations(tx, id).await
         }
         Revocation::Creation { name, .. } => {
-            tracing::warn!(name, "the database has lost this token or SSH key; create it again");
+            // Its revocation may follow in a later page.
+            tracing::warn!(
+                name,
+                "the database has lost this token or SSH key; create it again unless it was revoked"
+            );
             recovery_hold::require_review_in(tx).await
         }
     }
