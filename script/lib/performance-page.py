@@ -337,7 +337,8 @@ Pushing and cloning 128 MiB over SSH adds {routing.largest("memory: *")} MiB to 
 
 Three agents hold 6,000 replicas each, and are ready {small.text("time to ready*")} s after a cold \
 start. A replica takes
-{small.text("inodes per*")} inodes and {number(small.value("disk bytes*") / 1024)} KiB of disk. \
+{small.text("inodes per*")} inodes and {number(small.value("disk bytes*") / 1024)} KiB of disk, \
+and {number(small.value("idle agent: memory*"))} bytes of an idle agent's memory.
 The API creates {small.text("creations/s, 16*")} repositories a second, 16 at a time.
 
 {healing_section()}

@@ -33,8 +33,9 @@ settings_section! {
     /// The `[backpressure]` section.
     #[derive(Copy)]
     pub struct BackpressureSettings {
-        /// Time for a database write, including its wait for a connection, above which dispatch and
-        /// evaluation slow down. If writes still take twice as long, routers limit them too.
+        /// If a database write takes longer than this, including its wait for a connection, repairs
+        /// and evaluations slow down. If writes still take twice this time, routers also limit
+        /// pushes.
         #[format(positive_duration())]
         max_latency: Duration = Duration::from_millis(250),
 

@@ -64,7 +64,7 @@ pub const PUBLISHED: &[Relation] = &[
         "Repositories that are not healthy, and the risk",
     ),
     stable("leftover_copies", NAMED_REPLICA, "Copies on the disks that are not replicas"),
-    stable("held_mirrors", REPOSITORY, "Mirrors that the tokens of their upstream cannot read"),
+    stable("held_mirrors", REPOSITORY, "Mirrors that are closed to the forge's tokens"),
     stable("lfs_details", REPOSITORY, "LFS objects with their state"),
     stable("lfs_gaps", REPLICA, "Copies of LFS objects that replicas lack"),
     stable("lfs_sizes", REPOSITORY, "Space that LFS objects take in each replica"),

@@ -29,9 +29,9 @@ settings_section! {
     /// The `[goals]` section.
     pub struct GoalsSettings {
         /// Default evaluation schedule for goals, as a cron expression with seconds, in UTC. A
-        /// goal's triggers evaluate it earlier, so a more frequent schedule gains little. If the
-        /// period exceeds 20 s, maintenance goals (verify, scrub, repack) run half a period later,
-        /// at most a minute.
+        /// goal's triggers evaluate it earlier, so a more frequent schedule gains little. If
+        /// evaluations are more than 20 s apart, the goals that verify, scrub and repack are
+        /// delayed by half that interval, up to a minute.
         #[format(schedule())]
         schedule: Option<cron::Schedule> = trued_goals::schedule::default(),
 
@@ -108,9 +108,9 @@ settings_section! {
     /// The `[background_scan]` section.
     #[derive(Copy)]
     pub struct BackgroundScanSettings {
-        /// Fewest repositories that the background scan checks every two minutes, to catch faults
-        /// that the candidate set misses. A large fleet gets larger batches, for one pass a day. 0
-        /// disables the scan.
+        /// Minimum number of repositories that the background scan checks every two minutes. The
+        /// scan finds faults that the view `candidate_redundancy` misses. A large fleet gets larger
+        /// batches, for one pass a day. 0 disables the scan.
         #[format(count(0..=10_000_000))]
         batch_size: i64 = 2_000,
     }

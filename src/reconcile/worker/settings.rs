@@ -14,9 +14,10 @@ settings_section! {
     /// The `[worker]` section.
     pub struct WorkerSettings {
         /// Concurrent attempts whose work a worker does itself, such as backups, restores, pulls of
-        /// mirrors and programs. Checks of backups and LFS objects get at most half of them, and
-        /// three quarters together with backups. Including those that only wait for an agent, such
-        /// as copies and repacks, a worker runs up to 160 times as many attempts.
+        /// mirrors and programs. Checks of backups and LFS objects may use half of these slots.
+        /// Checks and backups together may use three quarters. Attempts that only wait for an
+        /// agent, such as copies and repacks, need no slot. In total, a worker runs at most 160
+        /// times this number of attempts.
         #[format(count(1..=256))]
         concurrency: usize = 16,
 
@@ -121,9 +122,9 @@ settings_section! {
     /// The `[recovery]` section.
     pub struct RecoverySettings {
         /// File with the recovery key, for controllers, workers and the commands that recover a
-        /// fleet. Changes to the file apply within seconds. Defaults to `recovery.key` beside the
-        /// credentials file for `trued init`, `serve` and `worker`, and otherwise in the data
-        /// directory.
+        /// fleet. Changes to the file apply within seconds. The default is `recovery.key`. `trued
+        /// init`, `serve` and `worker` look for it beside the credentials file, and other commands
+        /// in the data directory.
         #[format(optional(path()))]
         key_file: Option<PathBuf> = None,
     }

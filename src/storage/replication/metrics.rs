@@ -68,7 +68,7 @@ trued_runtime::metrics! {
         hedges: Counter[outcome],
         #[metric(
             "router_fileserver_demotions",
-            "Times that a fileserver was demoted for losing to backup requests",
+            "Times that a fileserver was moved last for reads, because other replicas answered first",
         )]
         demotions: Counter,
         #[metric(

@@ -23,7 +23,7 @@ trued_runtime::metrics! {
             "Reads served by another replica after the first one failed",
         )]
         failovers: Counter,
-        #[metric("router_read_relays", "Requests for a mirror that its upstream has answered")]
+        #[metric("router_read_relays", "Requests for a mirror that were relayed to its upstream")]
         relays: Counter,
         #[metric("router_read_bytes", "Bytes sent to clients for reads")]
         bytes: Counter,

@@ -130,11 +130,11 @@ settings_section! {
         #[format(count(1..=100_000))]
         auto_create_per_hour: usize = 100,
 
-        /// URL of an external service that authorizes reads and pushes: 2xx allows, 401 and 403
-        /// deny. It receives clients' credentials, so use `https://` unless it is on loopback.
-        /// Empty disables it. With `{repository}`, it is a forge's own
-        /// `…/{repository}.git/info/refs?service=git-upload-pack`, and allows only reads of that
-        /// forge's mirrors.
+        /// URL of an external service that authorizes reads and pushes: 2xx allows, 403 and 404
+        /// deny, and 401 asks for credentials. It receives clients' credentials, so use `https://`
+        /// unless it is on loopback. Empty disables it. To let a forge authorize reads of its
+        /// mirrors, and nothing else, use its Git URL:
+        /// `…/{repository}.git/info/refs?service=git-upload-pack`.
         #[format(http_url())]
         authorizer: String = String::new(),
 
@@ -221,9 +221,9 @@ settings_section! {
     /// The `[route_cache]` section.
     #[derive(Copy)]
     pub struct RouteCacheSettings {
-        /// How long reads are served from the route cache while the database is down. Renames,
-        /// removals and access changes in the database are not seen in that time. 0s disables this.
-        /// A majority of the replicas must respond. Pushes always need the database.
+        /// How long reads are served from the route cache while the database is down. A majority of
+        /// the replicas must respond. The router sees a rename, a removal or a revocation only if
+        /// it has reached those replicas. 0s disables this. Pushes always need the database.
         #[format(duration())]
         max_stale: Duration = Duration::from_mins(5),
     }
