@@ -67,7 +67,10 @@ const EMPTY_LISTING: &str = "HEAD ref:refs/heads/main
 
 struct ApiFixture {
     scratch: ScratchDatabase,
+    /// Change it only through [`Self::api_mut`].
     api: ApiState,
+    /// Building it costs far more than a request.
+    router: std::sync::OnceLock<axum::Router>,
 }
 
 async fn fixture() -> ApiFixture {
@@ -113,7 +116,7 @@ async fn fixture_on(scratch: ScratchDatabase) -> ApiFixture {
         issuers: Arc::default(),
         shutdown_requested: tokio_util::sync::CancellationToken::new(),
     };
-    ApiFixture { scratch, api }
+    ApiFixture { scratch, api, router: std::sync::OnceLock::new() }
 }
 
 // Responding before the body arrives would close the connection that the client reuses for its next
@@ -181,7 +184,7 @@ impl ApiFixture {
     /// follows the database from then on.
     async fn install(&mut self, goals: &[(&str, &str)]) {
         let files = goals.iter().map(|&(name, text)| (goal_path(name), text.to_owned())).collect();
-        let admin = &mut self.api.admin;
+        let admin = &mut self.api_mut().admin;
         admin.definitions = trued_revisions::testing::install(&admin.db, files).await;
     }
 
@@ -201,7 +204,7 @@ impl ApiFixture {
     async fn declare(&mut self, name: &str, text: &str) -> Goal {
         let goal = self.parse(name, text);
         self.register(&goal.name, &goal.digest).await;
-        self.api.admin.definitions = fixed_goals(&[&goal]);
+        self.api_mut().admin.definitions = fixed_goals(&[&goal]);
         goal
     }
 
@@ -261,8 +264,17 @@ impl ApiFixture {
         self.respond(request.unwrap()).await
     }
 
+    fn api_mut(&mut self) -> &mut ApiState {
+        self.router.take();
+        &mut self.api
+    }
+
+    fn router(&self) -> axum::Router {
+        self.router.get_or_init(|| router(self.api.clone())).clone()
+    }
+
     async fn respond(&self, request: Request<Body>) -> (StatusCode, Value) {
-        let response = router(self.api.clone()).oneshot(request).await.unwrap();
+        let response = self.router().oneshot(request).await.unwrap();
         let status = response.status();
         let bytes = to_bytes(response.into_body(), 1 << 20).await.unwrap();
         let text = String::from_utf8(bytes.to_vec()).unwrap();

@@ -37,10 +37,7 @@ impl ApiFixture {
         let request = Request::builder().method(method).uri(path).extension(remote_peer());
         let request =
             headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
-        router(self.api.clone())
-            .oneshot(request.body(Body::from(body.to_owned())).unwrap())
-            .await
-            .unwrap()
+        self.router().oneshot(request.body(Body::from(body.to_owned())).unwrap()).await.unwrap()
     }
 }
 

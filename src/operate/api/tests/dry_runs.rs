@@ -38,7 +38,8 @@ pub(super) async fn seed_fleet(fixture: &mut ApiFixture) {
         .await
         .unwrap();
     }
-    fixture.api.admin.definitions = fixed_goals(&[&fixture.parse("copies-are-many", RUNNING_GOAL)]);
+    fixture.api_mut().admin.definitions =
+        fixed_goals(&[&fixture.parse("copies-are-many", RUNNING_GOAL)]);
 }
 
 fn edited(text: &str) -> Value {

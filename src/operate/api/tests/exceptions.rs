@@ -370,7 +370,7 @@ async fn pause_waits_for_neither_the_simulator_nor_the_watcher() {
     let mut fixture = fixture().await;
     fixture.install(&[]).await;
     let busy = Arc::new(Busy::default());
-    fixture.api.admin.simulator = Arc::<Busy>::clone(&busy);
+    fixture.api_mut().admin.simulator = Arc::<Busy>::clone(&busy);
     let mut plans = tokio::task::JoinSet::new();
     // More requests than there are review slots of either kind.
     for before_apply in [true, false].repeat(8) {
@@ -381,7 +381,7 @@ async fn pause_waits_for_neither_the_simulator_nor_the_watcher() {
         });
     }
     busy.started.notified().await;
-    fixture.api.admin.file_watcher = Some(busy);
+    fixture.api_mut().admin.file_watcher = Some(busy);
     add(&fixture, pause("removals-finish")).await;
     assert!(plans.try_join_next().is_none());
 }

@@ -284,7 +284,7 @@ async fn simulated_outcome_decides_what_a_change_needs() {
         ),
         (Err(SimulationError::Failed("timed out".into())), "admin --accept incomplete"),
     ] {
-        fixture.api.admin.simulator = Arc::new(FakeSimulator::Returns(Box::new(result)));
+        fixture.api_mut().admin.simulator = Arc::new(FakeSimulator::Returns(Box::new(result)));
         assert_eq!(needs(&fixture, &operator, files(RUNNING_GOAL)).await, expected);
     }
     assert_eq!(latest(&fixture).await, 1);
@@ -295,7 +295,7 @@ async fn changes_do_not_wait_for_plans_nor_an_emergency_rollback_for_anything() 
     let mut fixture = empty_fleet().await;
     apply_ok(&fixture, files(RUNNING_GOAL)).await;
     let stuck = Arc::new(Semaphore::new(0));
-    fixture.api.admin.simulator = Arc::new(FakeSimulator::Stuck(Arc::clone(&stuck)));
+    fixture.api_mut().admin.simulator = Arc::new(FakeSimulator::Stuck(Arc::clone(&stuck)));
     let plan = json!({ "source": { "revision": 1 } });
     let rollback = request(json!({ "revision": 1 }), 2);
     let slow = [("/api/v1/plan", &plan), (REVISIONS, &rollback)].repeat(2).into_iter();

@@ -21,7 +21,7 @@ async fn drains_body_if_purge_lookup_fails() {
     let directory = tempfile::tempdir().unwrap();
     let url = StoreUrl::Directory(directory.path().to_owned());
     let store = Store::open(&url, &TrustedRoots::default()).unwrap();
-    fixture.api.admin.lfs = Some(LfsStore::new(store, "fleet"));
+    fixture.api_mut().admin.lfs = Some(LfsStore::new(store, "fleet"));
     choice::choose_external(&fixture.api.admin.db, &url.to_string()).await.unwrap();
     // A symlink to itself makes every lookup fail, even for root.
     std::os::unix::fs::symlink("lfs", directory.path().join("lfs")).unwrap();

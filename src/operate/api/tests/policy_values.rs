@@ -112,7 +112,7 @@ async fn shows_default_schedule() {
     for mut fixture in fixtures().await {
         fixture.declare("copies-are-many", PARAMETERIZED_GOAL).await;
         let default_schedule = cron::parse("0 */2 * * * *").unwrap();
-        fixture.api.admin.default_schedule = Some(default_schedule);
+        fixture.api_mut().admin.default_schedule = Some(default_schedule);
         let (_, details) = fixture.send("GET", "/api/v1/goals/copies-are-many", None).await;
         assert_eq!(details["default_schedule"], "0 */2 * * * *", "{details}");
         fixture.scratch.close().await;
@@ -150,7 +150,7 @@ async fn empty_backlog_counts_report_only_findings() {
         let first = goal("copies-are-many");
         let other = goal("copies-are-few");
         merge(&fixture, &first, 1).await;
-        fixture.api.admin.definitions = fixed_goals(&[&first, &other]);
+        fixture.api_mut().admin.definitions = fixed_goals(&[&first, &other]);
         let note = async || fixture.send("GET", "/api/v1/backlog", None).await.1["note"].clone();
         let expected = "no repairs pending; 1 finding is report-only: \
                         `trued goal evaluate --dry-run copies-are-many`";

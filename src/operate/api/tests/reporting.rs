@@ -295,7 +295,7 @@ async fn goal_is_unevaluated_for_newer_repository() {
         fixture.add_fileservers(3).await;
         let goal = fixture.declare("everything-is-wrong", MATCH_ALL_GOAL).await;
         let default_schedule = cron::parse("0 */2 * * * *").unwrap();
-        fixture.api.admin.default_schedule = Some(default_schedule);
+        fixture.api_mut().admin.default_schedule = Some(default_schedule);
         merge(&fixture, &goal, 0).await;
         // The clock has millisecond resolution.
         tokio::time::sleep(Duration::from_millis(5)).await;

@@ -161,7 +161,7 @@ async fn change_repositories(checker: &mut AuditChecker) {
     let restoring = text.replace("repair: scrub", "repair: restore").replace(", fileserver_id", "");
     let goals = [("checked", text), ("pruned", &purging), ("restored", &restoring)]
         .map(|(name, text)| checker.fixture.parse(name, text));
-    let admin = &mut checker.fixture.api.admin;
+    let admin = &mut checker.fixture.api_mut().admin;
     admin.definitions = fixed_goals(&goals.each_ref());
     trued_db::storage::backups::publish_store(&admin.db, Some("/backups")).await.unwrap();
     checker.change("POST", "/repositories/{name}/backup", "a", json!({ "reason": REASON })).await;
@@ -220,7 +220,7 @@ async fn change_repositories(checker: &mut AuditChecker) {
         .extension(loopback_peer());
     let request =
         request.header("content-type", "application/octet-stream").body(Body::from(list)).unwrap();
-    let response = router(checker.fixture.api.clone()).oneshot(request).await.unwrap();
+    let response = checker.fixture.router().oneshot(request).await.unwrap();
     assert_eq!(response.status(), StatusCode::OK);
     checker.assert_audited("POST", "/repositories/{name}/populate", &json!(REASON)).await;
 }

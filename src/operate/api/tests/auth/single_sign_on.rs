@@ -22,7 +22,7 @@ async fn claims_decide_the_role_and_a_refused_user_is_not_local() {
     issuer.configure(&format!("{entries}{GRANTS}"));
     let mut fixture = fixture().await;
     let loaded = Issuers::load(&issuer.issuers_file(), &TrustedRoots::default());
-    fixture.api.issuers = Arc::new(loaded.unwrap());
+    fixture.api_mut().issuers = Arc::new(loaded.unwrap());
     let token = |group: &str, audience: &str| {
         let mut claims = Issuer::claims(&format!("{group}@example.com"), audience);
         claims["groups"] = json!([group]);
