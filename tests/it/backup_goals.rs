@@ -190,6 +190,7 @@ fn assert_refills(up: &LocalFleet, empty_store: impl FnOnce()) {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn backups_to_a_bucket_that_refuses_deletions_continue_but_cannot_be_purged() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let bucket = runtime.block_on(FakeBucket::serve());

@@ -114,6 +114,7 @@ fn keyed_writes_take_effect_once_although_routers_die() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn searches_find_what_ripgrep_finds() {
     if std::process::Command::new("rg").arg("--version").output().is_err() {
         return skip("ripgrep is not installed");
@@ -124,6 +125,7 @@ fn searches_find_what_ripgrep_finds() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn branches_of_relatives_are_compared_merged_and_copied() {
     let mut fixture = Fixture::start(1, "");
     fixture.step("relatives", "a_forks_branch_is_merged_back");
@@ -136,6 +138,7 @@ fn branches_of_relatives_are_compared_merged_and_copied() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn a_tenant_needs_no_operator() {
     let mut fixture = Fixture::start(1, "");
     for step in [

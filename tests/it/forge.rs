@@ -119,6 +119,7 @@ fn prefix_moves_and_becomes_writable() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn webhooks_work_as_forges_send_them() {
     run("parity", "webhooks");
 }

@@ -129,6 +129,7 @@ fn start(directory: &Path, settings: &str) -> (TestFleet, String) {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn slow_and_busy_clients_do_not_delay_a_purge() {
     let directory = tempfile::tempdir().unwrap();
     let (fleet, router) = start(directory.path(), "");
@@ -179,6 +180,7 @@ fn slow_and_busy_clients_do_not_delay_a_purge() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn status_counts_workers_and_backups_and_names_forks() {
     let directory = tempfile::tempdir().unwrap();
     let [store, scratch, upstream] =

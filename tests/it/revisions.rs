@@ -218,6 +218,7 @@ fn edited_repair_is_in_force_after_a_restart() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn data_files_edits_and_pointers_work_from_the_command_line() {
     let up = trued_testkit::up::LocalFleet::quiet(&["--fileservers", "3"]);
     let directory = tempfile::tempdir().unwrap();

@@ -106,6 +106,7 @@ fn raising_the_limit_or_freeing_space_lifts_the_refusal() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn one_owner_cannot_fill_the_disks() {
     let mut up = LocalFleet::idle(&[
         "--fileservers",

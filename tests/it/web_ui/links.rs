@@ -16,6 +16,7 @@ const LONG_NAME: &str =
 const CRAWL: &str = include_str!("crawl.js");
 
 #[test]
+#[ignore = "runs with --full"]
 fn every_link_leads_to_its_own_subject() {
     let Some(browser) = Browser::start() else {
         return trued_testkit::skip("chromium and chromedriver are not on PATH");

@@ -118,6 +118,7 @@ fn wait_until_stale(browser: &Browser, reason: &str) {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn open_pages_stay_true_or_say_how_old_they_are() {
     let Some(browser) = Browser::start() else { return skip(NO_BROWSER) };
     let mut up = LocalFleet::start(&FLAGS);
