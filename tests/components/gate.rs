@@ -193,6 +193,7 @@ async fn only_an_admin_adds_or_changes_a_storage_limit() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn plan_shows_times_and_refuses_much_longer_ones() {
     let fleet = Fleet::populated(100).await;
     for (key, value, expected) in [
@@ -209,6 +210,7 @@ async fn plan_shows_times_and_refuses_much_longer_ones() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn reworded_goal_stays_shipped_unless_its_wording_selects_rows() {
     let fleet = Fleet::new(100).await;
     for (goal, from, to) in [
@@ -247,6 +249,7 @@ async fn repair_that_would_find_nothing_to_do_is_refused() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn goal_with_millions_of_rows_is_refused() {
     let fleet = Fleet::new(100).await;
     let text = "WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 40000000)

@@ -106,6 +106,7 @@ fn blocked_change_needs_an_acceptance_and_fails_its_wait() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn wait_keeps_the_pace_of_a_batch_and_fails_on_a_blocked_notification() {
     let up = fleet_with_site();
     let notifying = REPORT_GOAL.replace("--\n", "-- repair: notify\n");

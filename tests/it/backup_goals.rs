@@ -126,6 +126,7 @@ fn backed_up_fleet(url: &str, environment: &[(&'static str, String)]) -> LocalFl
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn chain_that_has_lost_a_pack_is_replaced_and_never_extended() {
     let store = tempfile::tempdir().unwrap();
     let up = backed_up_fleet(store.path().to_str().unwrap(), &[]);

@@ -99,6 +99,7 @@ fn agents_search_preview_resolve_and_restore_without_a_clone() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn keyed_writes_take_effect_once_although_routers_die() {
     let mut fixture = Fixture::start(3, "");
     fixture.step("once", "every_write_is_answered_again");

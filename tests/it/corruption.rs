@@ -155,6 +155,7 @@ fn every_kind_of_file_heals_from_every_kind_of_corruption() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn replicas_that_are_corrupt_in_different_objects_are_salvaged() {
     let directory = tempfile::tempdir().expect("create directory");
     let mut fleet = start(directory.path());

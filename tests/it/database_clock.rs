@@ -226,6 +226,7 @@ fn wrong_date_at_a_start_deletes_nothing_and_needs_nobody() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn status_names_a_router_whose_clock_is_wrong() {
     let Some(library) = faketime() else { return skip("libfaketime is not installed") };
     let Some(server) = postgres_server() else { return };

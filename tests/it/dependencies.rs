@@ -138,6 +138,7 @@ fn component(directory: &Path, database: &str, through: &str, role: &str) -> (Co
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn components_wait_for_their_database() {
     let Some(server) = postgres_server() else { return };
     let directory = tempfile::tempdir().unwrap();

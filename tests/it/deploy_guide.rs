@@ -117,6 +117,7 @@ impl Shell {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn deployment_guide_reaches_an_authenticated_push() {
     let Some(server) = postgres_server() else { return };
     let directory = tempfile::tempdir().expect("create directory");

@@ -63,6 +63,7 @@ impl Fixture {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn a_fileserver_whose_upload_pack_hangs_fails_no_clone_and_is_reported() {
     let fixture = Fixture::start(&[]);
     let first = fixture.first_fileserver();

@@ -70,6 +70,7 @@ fn five_failures_for_five_repositories_reach_status_metrics_and_webhooks() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn certificate_that_expires_soon_warns_and_an_expired_one_is_an_error() {
     let directory = tempfile::tempdir().unwrap();
     let dir = directory.path();
@@ -95,6 +96,7 @@ fn certificate_that_expires_soon_warns_and_an_expired_one_is_an_error() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn refusals_and_mistakes_of_a_tenant_are_policy() {
     let up = LocalFleet::start(&[]);
     let limit = "-- summary: Owners stay small.\n-- kind: storage-limit\n\
@@ -128,6 +130,7 @@ fn refusals_and_mistakes_of_a_tenant_are_policy() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn hook_that_cannot_run_its_program_warns_and_one_that_refuses_does_not() {
     let mut up = LocalFleet::idle(&["--schedule", "0 */2 * * * *"]);
     let hook = up.directory.path().join("hook");

@@ -36,6 +36,7 @@ pub fn failed_pull(up: &LocalFleet, text: &str) -> Value {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn mirror_follows_its_upstream_and_outlasts_its_failures() {
     on_engines("mirrors", |up| {
         let root = up.sources();

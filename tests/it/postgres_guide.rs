@@ -105,6 +105,7 @@ fn direct_settings(server: &PostgresServer) -> String {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn statements_work_without_a_superuser() {
     on_each_server(|server, directory| {
         assert_fleet_works(directory, &url(server.port), &direct_settings(server));

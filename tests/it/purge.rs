@@ -248,6 +248,7 @@ fn status_counts_workers_and_backups_and_names_forks() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn expired_objects_of_an_idle_repository_are_neither_served_nor_counted() {
     let directory = tempfile::tempdir().unwrap();
     let (fleet, router) = start(directory.path(), "");

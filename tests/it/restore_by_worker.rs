@@ -11,6 +11,7 @@ use trued_testkit::up::LocalFleet;
 use trued_testkit::{secs, skip, wait_until_with_diagnostics};
 
 #[test]
+#[ignore = "runs with --full"]
 fn a_client_without_the_store_or_the_key_restores_a_fleet() {
     if !git_succeeds(Path::new("."), &["lfs", "version"]) {
         return skip("git-lfs is not installed");

@@ -276,6 +276,7 @@ fn partitioned_router_triggers_no_repairs() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn status_fails_while_the_only_router_is_dead() {
     let directory = tempfile::tempdir().expect("create directory");
     let engine = TestDatabase::sqlite(directory.path());

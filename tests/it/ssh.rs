@@ -370,6 +370,7 @@ fn damaged_refs_fail_over_or_give_the_reason() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn logins_that_fail_because_the_ca_file_is_gone_raise_a_warning() {
     if !require_openssh() {
         return;

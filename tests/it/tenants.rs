@@ -14,6 +14,7 @@ use trued_testkit::source::{heavy, small};
 use trued_testkit::up::LocalFleet;
 
 #[test]
+#[ignore = "runs with --full"]
 fn new_lfs_pointer_needs_its_object_unless_the_repository_is_exempt() {
     if !lfs::require_git_lfs() {
         return;

@@ -136,6 +136,7 @@ fn postgres_and_redis_use_tls_and_password_files() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn router_reloads_renewed_certificate() {
     let directory = tempfile::tempdir().expect("create directory");
     let path_of = |name: &str| directory.path().join(name);

@@ -206,6 +206,7 @@ fn uncached_listings_start_no_process() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn overload_follows_quota_overrides_and_marks_no_fileserver_offline() {
     let settings = "[fetch_cache]\nmax_size = \"0\"\n[admission]\ncpus = 1\nmax_queued = 1\n";
     let Fixture { fleet, url, metrics_address, directory, .. } = &Fixture::start(1, settings);

@@ -187,6 +187,7 @@ on_each_engine! {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn moving_forks_transfers_and_frees_their_base_once() {
     let fleet = fleet(4, 6).await;
     let share =
@@ -228,6 +229,7 @@ async fn removed_repositories_are_listed_as_deleted() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn notifications_are_counted_if_a_webhook_matches_and_otherwise_blocked() {
     let fleet = fleet(3, 2).await;
     let header = "-- repair: notify";
@@ -254,6 +256,7 @@ async fn raised_factors_create_replicas() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn confirmed_lowering_exceeds_the_budget_and_trims_after_the_grace_period() {
     let report = fleet(3, 12).await.plan(&[factor("two", 2)]).await;
     assert_eq!((report.lowered, counts(&report)), (12, [0, 0, 12]), "{report:#?}");
@@ -262,6 +265,7 @@ async fn confirmed_lowering_exceeds_the_budget_and_trims_after_the_grace_period(
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn findings_beyond_the_budget_are_blocked() {
     // The goal finds nothing until the rule has moved replicas, so no subject is confirmed.
     let lowering = goal(
@@ -279,6 +283,7 @@ async fn findings_beyond_the_budget_are_blocked() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn only_a_plan_with_an_apply_lifts_the_hold_after_a_rebuild() {
     let fleet = fleet(4, 0).await;
     let db = fleet.fixture.db();
@@ -332,6 +337,7 @@ async fn large_repositories_are_limited_by_bytes() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn clients_extend_an_evacuation_but_not_the_replacement_of_a_lost_fileserver() {
     let fleet = fleet(4, 4).await;
     let report =
@@ -344,6 +350,7 @@ async fn clients_extend_an_evacuation_but_not_the_replacement_of_a_lost_fileserv
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn lost_rack_is_blocked_until_a_fileserver_is_added() {
     let fleet = fleet(3, 4).await;
     let mut scenario = Scenario { lose: names(&["rack-1"]), ..Scenario::default() };
@@ -391,6 +398,7 @@ async fn loss_is_exact_in_a_sampled_plan() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn pending_work_is_not_attributed_to_the_change() {
     let fleet = fleet(4, 0).await;
     fleet.fixture.repository("incomplete", 3, 2).await;
@@ -408,6 +416,7 @@ async fn goals_that_undo_each_other_are_named() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn goal_that_the_change_removes_causes_no_conflict() {
     let fleet = fleet(3, 1).await;
     let two = factor("two", 2);

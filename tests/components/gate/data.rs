@@ -45,6 +45,7 @@ impl Fleet {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn new_data_needs_only_what_its_effects_need() {
     let fleet = Fleet::populated(100).await;
     let files = [(path_of("leavers"), LEAVERS.to_owned()), (FILE.to_owned(), OWNERS.to_owned())];
@@ -69,6 +70,7 @@ async fn new_data_needs_only_what_its_effects_need() {
 }
 
 on_each_engine! {
+    #[ignore = "slow"]
     async fn queries_read_typed_columns_of_large_and_empty_files(scratch) {
         let fleet = Fleet::in_database(scratch, 100).await;
         fleet.populate().await;

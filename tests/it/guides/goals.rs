@@ -25,6 +25,7 @@ fn apply(up: &LocalFleet, name: &str, text: &str, flags: &[&str]) -> (Option<i32
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn guide_to_writing_a_goal_leaves_the_file_and_the_fleet_in_agreement() {
     let up = LocalFleet::start(&[]);
     import(&up, "site");

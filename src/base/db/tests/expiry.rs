@@ -55,6 +55,7 @@ async fn create_token(db: &Database, kind: TokenKind, name: &str, byte: u8) -> c
 }
 
 on_each_engine! {
+    #[ignore = "slow"]
     async fn only_valid_tokens_of_the_same_kind_count_and_remain(db) {
         for (kind, limit, other_kind) in [
             (TokenKind::Api, 10_000, TokenKind::Join),

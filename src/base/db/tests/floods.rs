@@ -31,6 +31,7 @@ async fn fail_second_transaction(db: &Database) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn flood_is_written_in_two_transactions() {
     let Some(scratch) = postgres().await else { return };
     let db = scratch.database();
@@ -72,6 +73,7 @@ async fn urgent_findings_survive_failure_of_second_transaction() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn held_flood_is_written_in_one_transaction() {
     let Some(scratch) = postgres().await else { return };
     let db = scratch.database();

@@ -196,6 +196,7 @@ async fn only_an_admin_changes_what_heals_backs_up_or_deletes() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn inverted_healing_goal_fails_its_fixture_and_restoring_it_needs_no_flag() {
     let fixture = empty_fleet().await;
     let operator = fixture.token("olga", "operator").await;

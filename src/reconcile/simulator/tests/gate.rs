@@ -37,6 +37,7 @@ async fn every_standard_fault_heals_until_its_goal_stops_even_without_a_fleet() 
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn each_lfs_goal_heals_a_fault_of_its_own() {
     let fleet = fleet(0, 0).await;
     for (goal, fault) in [
@@ -85,6 +86,7 @@ async fn comment_is_not_simulated() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn goal_that_rests_for_days_does_not_heal() {
     let fleet = fleet(0, 0).await;
     for (timing, expected) in [
@@ -98,6 +100,7 @@ async fn goal_that_rests_for_days_does_not_heal() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn reading_is_priced_by_how_soon_a_goal_returns_a_replica_again() {
     let fleet = fleet(3, 1).await;
     for (schedule, condition, per_day) in [

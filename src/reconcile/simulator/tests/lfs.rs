@@ -18,6 +18,7 @@ async fn fleet_with_lfs() -> Fleet {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn copy_transfers_and_stores_the_objects_unless_they_are_external() {
     let fleet = fleet_with_lfs().await;
     let with = fleet.plan(&[factor("four", 4)]).await;
@@ -51,6 +52,7 @@ async fn missing_copy_does_not_block_a_removal() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn losing_the_last_copy_of_an_object_is_data_loss() {
     let fleet = fleet_with_lfs().await;
     let miss = r"

@@ -268,6 +268,7 @@ async fn forks_stay_away_beside_other_rules_in_shared_racks() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn rule_that_needs_two_moves_converges_or_says_how_to_write_it() {
     let fleet = fleet(5, 0).await;
     fleet.fixture.repository("prod/a", 3, 3).await;

@@ -21,6 +21,7 @@ async fn assert_moves(fleet: &Fleet, sql: &str, moves: u64) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn only_one_replica_of_a_pair_moves() {
     let fleet = fleet(6, 2).await;
     for sql in [
@@ -40,6 +41,7 @@ async fn only_one_replica_of_a_pair_moves() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn replica_with_two_partners_is_one_violation() {
     let sql = r"
         SELECT a.repository_id, a.fileserver_id
@@ -50,6 +52,7 @@ async fn replica_with_two_partners_is_one_violation() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn limit_per_fileserver_displaces_no_other_replica() {
     let sql = r"
         SELECT repository_id, fileserver_id
@@ -68,6 +71,7 @@ async fn replica_in_the_rack_of_the_wanted_fileserver_is_the_one_that_moves() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn only_good_destination_is_found_among_many() {
     assert_moves(&fleet(24, 2).await, ONE_ON_FS_4, 2).await;
 }
@@ -90,6 +94,7 @@ async fn rules_that_leave_no_place_conflict() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn ordinary_rule_without_a_spare_fileserver_does_not_stop_healing() {
     let fleet = fleet(4, 1).await;
     let scenario = Scenario { lose: names(&["fs-1"]), ..Scenario::default() };

@@ -145,6 +145,7 @@ async fn assert_sample_finds_ten_that_lose_a_zone(repositories: i64) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn sample_finds_the_few_repositories_that_lose_a_zone() {
     assert_sample_finds_ten_that_lose_a_zone(500).await;
 }

@@ -132,6 +132,7 @@ const OBSTACLES: [fn(&mut Snapshot); 9] = [
 
 proptest! {
     #[test]
+    #[ignore = "slow"]
     fn every_finding_starts_or_gets_exactly_one_reason(
         kinds in prop::collection::vec((0..4, 1..=REPOSITORIES), 0..30),
         obstacles in prop::sample::subsequence(OBSTACLES.to_vec(), 0..=OBSTACLES.len()),

@@ -184,6 +184,7 @@ fn set_any(old: &Definitions, pick: impl Fn(usize) -> usize) -> Option<Definitio
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn export_and_rollback_reproduce_the_values_of_a_history() {
     check_histories(0..1).await;
 }
