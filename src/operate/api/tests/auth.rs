@@ -108,7 +108,7 @@ async fn slow_request_changes_nothing_after_its_token_is_revoked() {
         .header("authorization", format!("Bearer {token}"))
         .header("content-type", "application/json")
         .body(Body::from_stream(body));
-    let response = router(fixture.api.clone()).oneshot(request.unwrap()).await.unwrap();
+    let response = fixture.router().oneshot(request.unwrap()).await.unwrap();
     assert!(response.status().is_client_error());
     let text = to_bytes(response.into_body(), 4_096).await.unwrap();
     assert!(String::from_utf8_lossy(&text).contains("expired or revoked"), "{text:?}");
@@ -137,7 +137,7 @@ async fn failed_logins_and_denials_are_logged_with_the_address() {
     ] {
         let address = trued_runtime::listener::ClientAddress([192, 0, 2, 84].into());
         let request = request.extension(address).body(Body::from("token=guess")).unwrap();
-        router(fixture.api.clone()).oneshot(request).await.unwrap();
+        fixture.router().oneshot(request).await.unwrap();
         let log = std::fs::read_to_string(&log).unwrap();
         assert!(log.contains(&format!("{expected} client=192.0.2.84")), "{log}");
         assert!(!log.contains("guess"), "{log}");
@@ -451,17 +451,15 @@ async fn rejects_non_json_mutation() {
         .header("content-type", "text/plain")
         .body(Body::from("{\"goals\":[]}"))
         .unwrap();
-    let response = router(fixture.api.clone()).oneshot(request).await.unwrap();
+    let response = fixture.router().oneshot(request).await.unwrap();
     assert_eq!(response.status(), StatusCode::BAD_REQUEST);
     fixture.assert_evaluation_requested(&[]);
     for (method, path) in
         [("PUT", "/api/v1/status"), ("POST", "/api/v1/status"), ("POST", "/healthz")]
     {
         let request = Request::builder().method(method).uri(path).extension(loopback_peer());
-        let response = router(fixture.api.clone())
-            .oneshot(request.body(Body::empty()).unwrap())
-            .await
-            .unwrap();
+        let response =
+            fixture.router().oneshot(request.body(Body::empty()).unwrap()).await.unwrap();
         assert_eq!(response.status(), StatusCode::METHOD_NOT_ALLOWED, "{method}");
     }
     assert_eq!(
@@ -478,7 +476,7 @@ async fn rejects_non_json_mutation() {
 async fn api_rejects_forms_even_with_csrf_token() {
     let fixture = fixture().await;
     let token = crate::auth::csrf::derive_token(&fixture.api.admin.checksum_key.secret);
-    let served = router(fixture.api.clone());
+    let served = fixture.router();
     for route in routes().iter().filter(|route| route.method != Method::Get) {
         let path = format!("/api/v1{}", route.path.replace(['{', '}', '*'], ""));
         let request =

@@ -85,7 +85,7 @@ async fn no_value_of_any_operation_causes_a_server_error() {
     for mut fixture in fixtures().await {
         seed_fleet(&mut fixture).await;
         let (_, document) = fixture.send("GET", "/api/openapi.json", None).await;
-        let router = crate::router(fixture.api.clone());
+        let router = fixture.router();
         for (path, operations) in document["paths"].as_object().unwrap() {
             for (method, operation) in operations.as_object().unwrap() {
                 let generate = |hostile| requests(&document, path, operation, &hostile);

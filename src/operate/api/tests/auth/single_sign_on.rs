@@ -40,8 +40,7 @@ async fn claims_decide_the_role_and_a_refused_user_is_not_local() {
         for (name, value) in [("authorization", bearer), ("x-assertion", token)] {
             let local = ConnectInfo(SocketAddr::from(([127, 0, 0, 1], 9)));
             let request = Request::get("/api/v1/tokens").extension(local).header(name, value);
-            let response =
-                router(fixture.api.clone()).oneshot(request.body(Body::empty()).unwrap()).await;
+            let response = fixture.router().oneshot(request.body(Body::empty()).unwrap()).await;
             assert_eq!(response.unwrap().status(), expected, "{name}");
         }
     }
