@@ -36,6 +36,7 @@ fn run_with_database(module: &str, function: &str, database: &str) {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn read_of_a_mirror_waits_for_the_pull_that_it_needs() {
     run("steps", "reads_wait_for_pulls");
 }
@@ -46,6 +47,7 @@ fn nobody_reads_through_a_mirror_what_its_forge_denies() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn reader_of_a_recreated_upstream_gets_no_old_refs_while_nothing_pulls() {
     run("steps", "old_refs_need_an_earlier_read");
 }
@@ -82,6 +84,24 @@ fn new_token_waits_behind_wrong_ones_and_health_says_so() {
 #[ignore = "runs with --full"]
 fn tokens_that_expire_together_cannot_get_trued_banned() {
     run("parity", "many_readers_expire_at_once");
+}
+
+#[test]
+#[ignore = "runs with --full"]
+fn mirrors_with_copies_of_an_expired_token_cannot_get_trued_banned() {
+    run("parity", "many_mirrors_share_an_expired_token");
+}
+
+#[test]
+#[ignore = "runs with --full"]
+fn relays_with_expired_tokens_cannot_get_trued_banned() {
+    run("parity", "tokens_expire_before_their_relays");
+}
+
+#[test]
+#[ignore = "runs with --full"]
+fn forge_that_hangs_gets_few_logins_and_its_readers_get_grace() {
+    run("parity", "forge_rejects_after_the_timeout");
 }
 
 #[test]

@@ -1,6 +1,7 @@
 """What works at a forge works through its mirror, and outlasts the forge's outage."""
 
 import base64
+import concurrent.futures
 import contextlib
 import hashlib
 import hmac
@@ -153,11 +154,57 @@ def many_readers_expire_at_once() -> None:
         mirror_acme(forge)
         same(in_parallel(lambda token: tip("acme/app", token), tokens), [head] * 60)
         forge.deleted_tokens.update(tokens)
-        forge.latency = 0.2
+        forge.latency = 3
         with trying("acme/app", tokens):
             wait_until("the first ones have failed", lambda: forge.failed_logins >= 10)
             # The bound is on what does not happen.
-            time.sleep(5)
+            time.sleep(7)
+        assert forge.failed_logins < 30, forge.failed_logins
+
+
+def many_mirrors_share_an_expired_token() -> None:
+    forge = Forge()
+    names = [f"app-{number}" for number in range(36)]
+    with Fleet():
+        for name in names:
+            forge.create(name, [STORED])
+            trued("mirror", "add", name, f"{forge.url}/{name}.git", "--source-token-file", "token")
+        forge.deleted_tokens.add(STORED)
+        for name in names:
+            trued("mirror", "sync", name, check=False)
+            wait_until("its pull has failed",
+                       lambda: count(f"mirror_status WHERE repository = '{name}' AND error IS NOT NULL"))
+        assert forge.failed_logins < 22, forge.failed_logins
+
+
+def tokens_expire_before_their_relays() -> None:
+    forge = Forge()
+    tokens = [f"job-{number}" for number in range(40)]
+    forge.create("acme/app", tokens)
+    with Fleet(authorizer=forge.authorizer, authorizer_cache="5m"):
+        mirror_acme(forge)
+        same(set(in_parallel(lambda token: advertise("acme/app", token)[0], tokens)), {200})
+        forge.deleted_tokens.update(tokens)
+        forge.latency = 0.5
+        with trying("acme/app", tokens):
+            wait_until("the first ones have failed", lambda: forge.failed_logins >= 10)
+            # The bound is on what does not happen.
+            time.sleep(7)
+        assert forge.failed_logins < 30, forge.failed_logins
+
+
+def forge_rejects_after_the_timeout() -> None:
+    forge = Forge()
+    tokens = [f"job-{number}" for number in range(60)]
+    head = forge.create("acme/app", [STORED, *tokens])
+    with Fleet(authorizer=forge.authorizer, authorizer_cache="0s", authorizer_grace="1h"):
+        mirror_acme(forge)
+        same(in_parallel(lambda token: tip("acme/app", token), tokens), [head] * 60)
+        forge.deleted_tokens.update(tokens)
+        forge.latency = 6
+        with concurrent.futures.ThreadPoolExecutor(60) as pool:
+            same(set(pool.map(lambda token: advertise("acme/app", token)[0], tokens)), {200})
+        time.sleep(2)
         assert forge.failed_logins < 30, forge.failed_logins
 
 

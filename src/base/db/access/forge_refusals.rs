@@ -3,61 +3,99 @@
 
 use std::time::Duration;
 
-use trued_model::{Millis, Timestamp};
+use trued_model::Millis;
 
 use crate::{Database, Result};
 
 /// The period in which GitLab counts failed logins.
 pub const LOGIN_WINDOW: Duration = Duration::from_mins(3);
+/// A trial counts for at most this long, in case its router has crashed.
+pub const TRIAL_LIFETIME: Duration = Duration::from_secs(30);
+/// A forge that takes longer counts as down.
+pub const TRIAL_PATIENCE: Duration = Duration::from_secs(5);
 /// How long a delayed login, and a relay for want of a mirror, can be reported.
 const DELAY_LIFETIME: Duration = Duration::from_mins(10);
 const RELAY_LIFETIME: Duration = Duration::from_hours(25);
 
-/// The recent logins that the forge has rejected.
+/// A login that is in flight, and may still fail.
+#[derive(Debug, Clone)]
+pub struct Trial {
+    kind: &'static str,
+    subject: String,
+}
+
+impl Trial {
+    /// `is_known` is whether the forge has accepted the credentials before. `id` must be unique.
+    pub fn new(subject: &str, is_known: bool, id: u64) -> Self {
+        let kind = if is_known { "known-trial" } else { "trial" };
+        Self { kind, subject: format!("{subject} {id:x}") }
+    }
+}
+
+/// The recent logins that a forge has rejected, and those that it may be about to reject.
 #[derive(Debug, Clone, Default, PartialEq, Eq, sqlx_macros::FromRow)]
 pub struct FailedLogins {
     pub of_all: i64,
     pub of_subject: i64,
+    pub of_pulls: i64,
     /// The time since the last one of all.
     pub quiet_ms: Option<Millis>,
+    pub trials: i64,
+    /// Those that have outlasted [`TRIAL_PATIENCE`].
+    pub overdue_trials: i64,
+    /// The trials of credentials that are not known, and the subject's share of them.
+    pub new_trials: i64,
+    pub new_trials_of_subject: i64,
 }
 
-/// `subject` is the address of a client, or stands for stored credentials.
-pub async fn failed_logins(db: &Database, subject: &str) -> Result<FailedLogins> {
+/// Returns the subject that stands for stored credentials. That of a client is its address.
+pub fn pull_subject(digest: u64, host: &str) -> String {
+    format!("{digest:x}@{host}")
+}
+
+/// Counts neither `own`, nor the pulls from other hosts.
+pub async fn failed_logins(
+    db: &Database,
+    host: &str,
+    subject: &str,
+    own: Option<&Trial>,
+) -> Result<FailedLogins> {
     let sql = r"/* forge_refusals::failed_logins */
-        SELECT count(*) AS of_all,
-               count(CASE WHEN r.subject = $1 THEN 1 END) AS of_subject,
-               min(c.now - r.refused_at) AS quiet_ms
+        SELECT count(CASE WHEN r.kind = 'login' THEN 1 END) AS of_all,
+               count(CASE WHEN r.subject = $2 THEN 1 END) AS of_subject,
+               count(CASE WHEN r.subject LIKE '%@%' THEN 1 END) AS of_pulls,
+               min(CASE WHEN r.kind = 'login' THEN c.now - r.refused_at END) AS quiet_ms,
+               count(CASE WHEN r.kind <> 'login' THEN 1 END) AS trials,
+               count(CASE WHEN r.kind <> 'login' AND r.refused_at + $4 < c.now THEN 1 END)
+                 AS overdue_trials,
+               count(CASE WHEN r.kind = 'trial' THEN 1 END) AS new_trials,
+               count(CASE WHEN r.kind = 'trial' AND r.subject LIKE $2 || ' %' THEN 1 END)
+                 AS new_trials_of_subject
           FROM forge_refusals r
          CROSS JOIN clock c
-         WHERE r.kind = 'login' AND c.now BETWEEN r.refused_at AND r.expires_at";
-    db.read(sql).bind(subject).fetch_one().await
+         WHERE r.kind IN ('login', 'trial', 'known-trial') AND r.subject <> $3
+           AND (r.subject NOT LIKE '%@%' OR lower(r.subject) LIKE '%@' || lower($1))
+           AND c.now BETWEEN r.refused_at AND r.expires_at";
+    let own = own.map_or("", |own| &own.subject);
+    let query = db.read(sql).bind(host).bind(subject).bind(own);
+    query.bind(Millis::from(TRIAL_PATIENCE)).fetch_one().await
 }
 
 pub async fn record_failed_login(db: &Database, subject: &str) -> Result<()> {
-    record(db, "login", subject, LOGIN_WINDOW).await.map(drop)
+    record(db, "login", subject, LOGIN_WINDOW).await
 }
 
-/// Records a failure before the login is tried, and returns its time. Returns `None` if there have
-/// been other failures or claims since `seen`. Of two that race, at least one sees the other.
-pub async fn claim_login(
-    db: &Database,
-    subject: &str,
-    seen: &FailedLogins,
-) -> Result<Option<Timestamp>> {
-    let at = record(db, "login", subject, LOGIN_WINDOW).await?;
-    if failed_logins(db, subject).await?.of_all <= seen.of_all + 1 {
-        return Ok(Some(at));
-    }
-    withdraw_login(db, subject, at).await.map(|()| None)
+/// Of two routers that each begin a trial and then count, at least one sees the other's.
+pub async fn begin_trial(db: &Database, trial: &Trial) -> Result<()> {
+    insert(db, trial.kind, &trial.subject, TRIAL_LIFETIME).await
 }
 
-/// Takes back a claim whose login has not failed.
-pub async fn withdraw_login(db: &Database, subject: &str, at: Timestamp) -> Result<()> {
-    let sql = r"/* forge_refusals::withdraw_login */
+/// Record its failure first, so that it counts at all times.
+pub async fn end_trial(db: &Database, trial: &Trial) -> Result<()> {
+    let sql = r"/* forge_refusals::end_trial */
         DELETE FROM forge_refusals
-         WHERE kind = 'login' AND subject = $1 AND refused_at = $2";
-    db.write(sql).bind(subject).bind(at).execute().await.map(drop)
+         WHERE kind = $1 AND (subject = $2 OR expires_at < (SELECT now FROM clock))";
+    db.write(sql).bind(trial.kind).bind(&trial.subject).execute().await.map(drop)
 }
 
 /// Records that credentials which the forge has not rejected have waited for others' failures. The
@@ -92,7 +130,7 @@ pub async fn rate_limit(db: &Database, host: &str) -> Result<Option<Millis>> {
 }
 
 pub async fn record_rate_limit(db: &Database, host: &str, wait: Duration) -> Result<()> {
-    record(db, "rate-limit", host, wait).await.map(drop)
+    record(db, "rate-limit", host, wait).await
 }
 
 /// Each row of a subject at least doubles the time since its first, so a busy one costs few rows.
@@ -112,15 +150,18 @@ async fn record_rarely(db: &Database, kind: &str, subject: &str, lifetime: Durat
 }
 
 /// Also deletes the rows that no longer count, which keeps the table small.
-async fn record(db: &Database, kind: &str, subject: &str, lifetime: Duration) -> Result<Timestamp> {
-    let sql = r"/* forge_refusals::record */
-        INSERT INTO forge_refusals (kind, subject, refused_at, expires_at)
-        SELECT $1, $2, now, now + $3
-          FROM clock
-        RETURNING refused_at";
-    let at = db.write(sql).bind(kind).bind(subject).bind(Millis::from(lifetime)).scalar().await?;
+async fn record(db: &Database, kind: &str, subject: &str, lifetime: Duration) -> Result<()> {
+    insert(db, kind, subject, lifetime).await?;
     let sql = r"/* forge_refusals::expire */
         DELETE FROM forge_refusals
          WHERE (SELECT now FROM clock) NOT BETWEEN refused_at AND expires_at";
-    db.write(sql).execute().await.map(|_| at)
+    db.write(sql).execute().await.map(drop)
+}
+
+async fn insert(db: &Database, kind: &str, subject: &str, lifetime: Duration) -> Result<()> {
+    let sql = r"/* forge_refusals::insert */
+        INSERT INTO forge_refusals (kind, subject, refused_at, expires_at)
+        SELECT $1, $2, now, now + $3
+          FROM clock";
+    db.write(sql).bind(kind).bind(subject).bind(Millis::from(lifetime)).execute().await.map(drop)
 }

@@ -5,7 +5,6 @@ use std::time::Duration;
 use super::{fileservers, on_each_engine, repository};
 use crate::Engine;
 use crate::access::forge_readers::{Reader, allow, standing};
-use crate::access::forge_refusals::{claim_login, failed_logins, withdraw_login};
 use crate::reconcile::{recovery_hold, scans};
 use crate::serving::routing;
 use crate::storage::mirrors;
@@ -36,13 +35,5 @@ on_each_engine! {
         let cached = route().await.record_version;
         mirrors::set_renamed_to(db, id, Some("new")).await.unwrap();
         assert!(route().await.record_version > cached);
-    }
-
-    async fn one_router_ends_a_pause_of_the_logins(db) {
-        let seen = failed_logins(db, "a").await.unwrap();
-        let claim = claim_login(db, "a", &seen).await.unwrap().unwrap();
-        assert_eq!(claim_login(db, "b", &seen).await.unwrap(), None);
-        withdraw_login(db, "a", claim).await.unwrap();
-        assert!(claim_login(db, "b", &seen).await.unwrap().is_some());
     }
 }

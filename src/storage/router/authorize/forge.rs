@@ -12,10 +12,12 @@
 //! may read the upstream of a mirror, and any other successful response, such as a login page,
 //! denies.
 
+mod budget;
 mod logins;
 mod relays;
 mod replies;
 mod store;
+mod trials;
 mod upstreams;
 
 use super::{Access, Allowance, AuthDecision, AuthTarget, ClientCredentials, ssh_identity};
@@ -28,18 +30,22 @@ use relays::{CONNECT_TIMEOUT, Peer, RelayClients};
 use replies::Reply;
 use reqwest::{Method, RequestBuilder, Url};
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 use store::{Allowed, Login, Store};
 use tokio::time::Instant;
+use trials::{Applicant, Exchange, Trials};
+use trued_db::access::forge_refusals::TRIAL_PATIENCE;
 use trued_model::id::RepositoryId;
 use trued_model::permissions::ANONYMOUS_USER;
 use trued_replication::creation::CreationQuota;
 use trued_runtime::http::{TrustedRoots, client_builder};
 use upstreams::Upstreams;
 
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// For a forge that has just been found down.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(1);
+/// A client can make its relay slow, which must not look like a forge that hangs.
+const RELAY_TRIAL: Duration = Duration::from_secs(2);
 /// Maximum number of cached decisions. Using one does not postpone its expiry.
 const MAX_CACHE_ENTRIES: usize = 20_000;
 /// The passwords that one address may have compared with the stored ones in a minute. The forge's
@@ -65,6 +71,7 @@ pub struct ForgeAuthorizer {
     /// The router sets it when it starts.
     store: Option<Store>,
     logins: Logins,
+    trials: Arc<Trials>,
     relay_clients: RelayClients,
     passwords: CreationQuota,
 }
@@ -129,7 +136,7 @@ impl ForgeAuthorizer {
             secure.set_scheme("https").unwrap_or_default();
         }
         let http = client_builder(&secure, roots)?
-            .timeout(REQUEST_TIMEOUT)
+            .timeout(TRIAL_PATIENCE)
             .connect_timeout(CONNECT_TIMEOUT)
             .build()
             .context("cannot create an HTTP client")?;
@@ -144,6 +151,7 @@ impl ForgeAuthorizer {
             asking: Turns::default(),
             store: None,
             logins: Logins::default(),
+            trials: Trials::new(trued_runtime::random::seed()?),
             relay_clients: RelayClients::new(roots.clone()),
             passwords: CreationQuota::over(Duration::from_mins(1), MAX_PASSWORDS),
         })
@@ -265,6 +273,17 @@ impl ForgeAuthorizer {
         self.cache.lock().retain(|key, _| key.credentials != digest);
     }
 
+    /// Sends a relay, or drops it if its credentials could be one failed login too many.
+    pub(crate) async fn send_relay(&self, grant: &UpstreamGrant, address: IpAddr, relay: Exchange) {
+        let has_credentials = grant.allowed.as_ref().is_some_and(|by| by.login != Login::of(None));
+        if let (Some(store), Some(peer), true) = (&self.store, &grant.peer, has_credentials) {
+            let applicant = Applicant::new(&store.db, address, &peer.url);
+            self.trials.start(applicant, RELAY_TRIAL, relay).await.unwrap_or_default();
+        } else {
+            relay.await;
+        }
+    }
+
     fn url_with(&self, query: &[(&str, &str)], credentials: Option<&ClientCredentials>) -> Url {
         let mut url = self.url.clone();
         let key = ssh_identity(credentials).map(|identity| identity.forge_parameters());
@@ -313,7 +332,7 @@ impl ForgeAuthorizer {
                     return AuthDecision::Unavailable;
                 }
                 let request = self.advertisement(url, *credentials);
-                self.logins.limit(store, login, *address, request).await
+                self.logins.check(&self.trials, store, login, *address, url, request).await
             }
             _ => self.ask(question, *credentials).await,
         };
@@ -474,7 +493,6 @@ mod tests {
     use reqwest::StatusCode;
     use reqwest::header::HeaderValue;
     use std::collections::HashMap;
-    use std::sync::Arc;
     use std::sync::atomic::{AtomicU32, Ordering};
     use trued_model::operator::Operator;
     use trued_runtime::shutdown::Shutdown;

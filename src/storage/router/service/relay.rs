@@ -8,6 +8,7 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use reqwest::header::{ACCEPT, CONTENT_ENCODING, CONTENT_TYPE, HeaderValue};
 use reqwest::{Method, RequestBuilder, StatusCode};
 use serde_json::{Value, json};
+use tokio::sync::oneshot;
 use tokio::time::timeout;
 use trued_model::request_counts::RequestOutcome;
 use trued_object_store::lfs::LfsObject;
@@ -148,17 +149,26 @@ impl Backend {
         let slot = self.mirror_waits.relays.acquire(client, QUEUE_TIMEOUT).await;
         let slot = slot.map_err(|limit| GitError::Overloaded(limit.to_string()))?;
         let memory = self.settings.memory.reserve(client, BUFFER_BYTES)?;
-        let sent = timeout(SILENCE_TIMEOUT, request.timeout(TOTAL_TIMEOUT).send()).await;
+        let (sender, receiver) = oneshot::channel();
+        let exchange = async move {
+            let sent = timeout(SILENCE_TIMEOUT, request.timeout(TOTAL_TIMEOUT).send()).await;
+            let is_rejected = matches!(&sent, Ok(Ok(r)) if r.status() == StatusCode::UNAUTHORIZED);
+            sender.send((sent, slot, memory)).unwrap_or_default();
+            is_rejected
+        };
+        let forge = context.claim.authorizer.forge().ok_or(GitError::NotFound)?;
+        let grant = context.upstream_grant().ok_or(GitError::NotFound)?;
+        forge.send_relay(grant, context.claim.address, Box::pin(exchange)).await;
+        let (sent, slot, memory) =
+            receiver.await.map_err(|_| failed("too many logins fail there, or get no answer"))?;
         let response = sent.map_err(|_| failed("it does not answer"))?;
         let response = response.map_err(|error| failed(&describe_error(error)))?;
         let found = response.headers().get(CONTENT_TYPE).map(HeaderValue::as_bytes);
         match response.status() {
             StatusCode::OK if found.is_some_and(|found| found.starts_with(media.as_bytes())) => {}
             StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN | StatusCode::NOT_FOUND => {
-                // A new check stores a denial, and counts a failed login.
-                if let Proof::Credentials(credentials) = &context.claim.proof
-                    && let Some(forge) = context.claim.authorizer.forge()
-                {
+                // A new check stores a denial.
+                if let Proof::Credentials(credentials) = &context.claim.proof {
                     forge.forget(credentials.as_ref());
                 }
                 return Err(match self.may_relay(context).await {

@@ -21,8 +21,6 @@ const PATIENCE: Duration = Duration::from_secs(5);
 const PATIENT_PULLS: usize = 4;
 /// The most of a `Retry-After` that is obeyed, so that one wrong header cannot stop all pulls.
 const MAX_RETRY_AFTER: Duration = Duration::from_hours(1);
-/// Recent failures of one credential after which pulls pause, so that an expired one causes no ban.
-const MAX_FAILED_LOGINS: i64 = 8;
 const REMEDY: &str = "set them again with `trued mirror set`";
 
 /// Connects and lists the refs. Gives up early if a hung host would otherwise occupy every pull of
@@ -39,9 +37,10 @@ pub(super) async fn open(
         bail!("the upstream has asked to wait another {}", format_duration(wait.to_duration()));
     }
     // New credentials are sealed anew, so they start without failures.
-    let login = settings.credentials.as_ref().map(|sealed| format!("{:x}", stable_hash(&sealed.0)));
+    let subject = |digest| forge_refusals::pull_subject(digest, host);
+    let login = settings.credentials.as_ref().map(|sealed| subject(stable_hash(&sealed.0)));
     if let Some(login) = &login
-        && forge_refusals::failed_logins(db, login).await?.of_subject >= MAX_FAILED_LOGINS
+        && risks_a_ban(&forge_refusals::failed_logins(db, host, login, None).await?)
     {
         bail!("the upstream keeps rejecting the credentials; {REMEDY}");
     }
@@ -104,4 +103,12 @@ async fn connect(
     let directory = if url == settings.url { "" } else { split_url(&settings.url).1 };
     let url: UpstreamUrl = url.parse().context("the upstream's URL is invalid")?;
     Upstream::connect_below(directory, &url, credentials.into(), options).await
+}
+
+/// Whether an expired token has failed often enough, which many mirrors may each have a copy of.
+/// Wrong tokens of clients cannot reach the last limit, so they never pause a pull.
+const fn risks_a_ban(failed: &forge_refusals::FailedLogins) -> bool {
+    failed.of_subject >= 8
+        || failed.of_pulls >= 12
+        || (failed.of_subject > 0 && failed.of_all >= 22)
 }

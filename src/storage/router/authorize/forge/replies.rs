@@ -2,6 +2,7 @@
 
 use reqwest::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue, LOCATION};
 use reqwest::{Client, StatusCode, Url};
+use trued_db::access::forge_refusals::TRIAL_LIFETIME;
 use trued_model::client::MAX_USER_CHARS;
 use trued_model::operator::Operator;
 use trued_runtime::telemetry::with_causes;
@@ -60,7 +61,11 @@ pub(super) async fn request_advertisement(
     let mut url = url.clone();
     for _ in 0..=MAX_REDIRECTS {
         // In this version, the forge lists no refs.
-        let request = http.get(url.clone()).header("git-protocol", "version=2");
+        let mut request = http.get(url.clone()).header("git-protocol", "version=2");
+        // A rejection counts even if it comes too late for the client.
+        if credentials.is_some() {
+            request = request.timeout(TRIAL_LIFETIME);
+        }
         let response = match send(request, credentials).await {
             Ok(response) => response,
             Err(reply) => return *reply,
