@@ -215,6 +215,14 @@ def jobs_table() -> str:
     return comparison_table("Job, repository, baseline", sorted(rows, key=Comparison.efficiency))
 
 
+def large_repository() -> str:
+    if not (RESULTS / "repository.json").exists():
+        return ""
+    large = load("repository")
+    size = f"{large['commits']:,} commits in {number(large['bytes'] / 2**20)} MiB"
+    return f"The large one is `{large['name']}`, with {size}.\n"
+
+
 def capacity_on_postgres(scenario):
     trued, stock = Figures("pushes-postgres").pair(f"{scenario}: *pushes/s")
     return f"{number(trued)} pushes a second ({ratio(trued / stock)})"
@@ -301,7 +309,9 @@ requests for 30 s, each to its own branch. With PostgreSQL on the same cores, on
 
 ## Every feature, the worst first
 
-The small repository is trued's own history. No response comes from a cache, and the stock server
+The small repository is trued's own history.
+{large_repository()}\
+No response comes from a cache, and the stock server
 runs `fsck` on pushes. A write stores and syncs three copies and a scrub reads three, while each
 baseline handles one. Healing also encrypts and verifies what `cp` only copies.
 
