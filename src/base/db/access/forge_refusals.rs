@@ -9,6 +9,9 @@ use crate::{Database, Result};
 
 /// The period in which GitLab counts failed logins.
 pub const LOGIN_WINDOW: Duration = Duration::from_mins(3);
+/// Failures in that window from which routers and workers pause. GitLab bans at 30, and the
+/// difference is for the logins that are tried after each pause.
+pub const MAX_FAILED_LOGINS: i64 = 22;
 /// A trial counts for at most this long, in case its router has crashed.
 pub const TRIAL_LIFETIME: Duration = Duration::from_secs(30);
 /// A forge that takes longer counts as down.

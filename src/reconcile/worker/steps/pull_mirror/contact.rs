@@ -110,5 +110,5 @@ async fn connect(
 const fn risks_a_ban(failed: &forge_refusals::FailedLogins) -> bool {
     failed.of_subject >= 8
         || failed.of_pulls >= 12
-        || (failed.of_subject > 0 && failed.of_all >= 22)
+        || (failed.of_subject > 0 && failed.of_all >= forge_refusals::MAX_FAILED_LOGINS)
 }

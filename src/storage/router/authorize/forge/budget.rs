@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use trued_db::access::forge_refusals::FailedLogins;
+use trued_db::access::forge_refusals::{FailedLogins, MAX_FAILED_LOGINS};
 
 /// From best to worst.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -38,7 +38,7 @@ pub(super) fn admission(seen: &FailedLogins, is_known: bool) -> Admission {
             Admission::Crowded
         }
     };
-    let of_any = under(22, 45, seen.of_all, seen.trials);
+    let of_any = under(MAX_FAILED_LOGINS, 45, seen.of_all, seen.trials);
     if is_known {
         return of_any;
     }
