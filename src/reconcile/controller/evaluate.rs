@@ -15,7 +15,6 @@ use tokio::task::{Id, JoinSet};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-use trued_db::engine::backpressure;
 use trued_goals::schedule::{NextRun, Timetable};
 use trued_goals::{Goal, overrides};
 use trued_model::Timestamp;
@@ -27,6 +26,7 @@ use trued_runtime::telemetry::with_causes;
 use crate::ControllerContext;
 use crate::lease::LeaderLease;
 use crate::metrics::add;
+use crate::rest::Rest;
 use candidate_set::CandidateRefresher;
 use one_goal::{EvaluationRequest, EvaluationResult};
 use slots::{EvaluationSlots, SlotClass};
@@ -373,6 +373,7 @@ impl Evaluator {
         let grace = if is_early { triggers::grace(goal) } else { Duration::ZERO };
         let request = EvaluationRequest { goal, period, grace, before };
         let start = Instant::now();
+        let rate = self.shared.rate();
         // Boxed because the future is large and is moved.
         let work = one_goal::evaluate(&self.shared, &self.candidates, request).boxed();
         let Some(result) = lease.run_while_held(self.slots.run(class, &mut permit, work)).await
@@ -381,7 +382,7 @@ impl Evaluator {
             return None;
         };
 
-        self.start_cooldown(permit, start.elapsed());
+        self.start_cooldown(permit, Rest::after(start.elapsed(), rate, MAX_BACKPRESSURE_DELAY));
         let Some(result) = result else {
             let again = self.run_once(goal, SlotClass::Expensive, due, cause, status, lease);
             return Box::pin(again).await;
@@ -391,15 +392,12 @@ impl Evaluator {
     }
 
     /// Applies backpressure by keeping the permit for a while after the evaluation.
-    fn start_cooldown(&self, permit: OwnedSemaphorePermit, elapsed: Duration) {
-        let cooldown =
-            backpressure::delay_after(elapsed, self.shared.rate(), MAX_BACKPRESSURE_DELAY);
-        if !cooldown.is_zero() {
-            self.cooldowns.spawn(async move {
-                tokio::time::sleep(cooldown).await;
-                drop(permit);
-            });
-        }
+    fn start_cooldown(&self, permit: OwnedSemaphorePermit, rest: Rest) {
+        let database = self.shared.database.clone();
+        self.cooldowns.spawn(async move {
+            rest.wait(&database).await;
+            drop(permit);
+        });
     }
 
     fn timetable<'a>(&'a self, goal: &'a Goal) -> Option<Timetable<'a>> {

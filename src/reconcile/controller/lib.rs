@@ -35,6 +35,7 @@ pub mod metrics;
 pub mod observe;
 mod reachability;
 mod recover;
+mod rest;
 mod settings;
 mod stepped;
 pub mod webhooks;

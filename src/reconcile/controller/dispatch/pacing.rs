@@ -7,7 +7,6 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
-use trued_db::engine::backpressure;
 use trued_db::reconcile::findings;
 use trued_runtime::periodic::Ticker;
 use trued_runtime::telemetry::with_causes;
@@ -16,6 +15,7 @@ use super::{DispatchState, RoundStats, round};
 use crate::ControllerContext;
 use crate::lease::LeaderLease;
 use crate::metrics::add;
+use crate::rest::Rest;
 
 /// Time after which another controller takes over from a dead one.
 const LEASE_TTL: Duration = Duration::from_secs(5);
@@ -32,12 +32,12 @@ const MAX_BACKPRESSURE_DELAY: Duration = Duration::from_secs(30);
 /// Dispatches until stopped.
 pub(crate) async fn run(shared: Arc<ControllerContext>, stop: CancellationToken) {
     let mut lease = LeaderLease::new(&shared.database, "dispatch", &shared.holder, LEASE_TTL);
-    let mut delay = Duration::ZERO;
+    let mut rest = Rest::NONE;
     let mut debounce = DEBOUNCE;
     let mut state = DispatchState::default();
     let mut rounds_to_skip = 0;
     let mut ticker = Ticker::delayed(&stop);
-    while ticker.tick_on(next_round(&shared, delay, debounce)).await {
+    while ticker.tick_on(next_round(&shared, rest, debounce)).await {
         if !lease.ensure_held().await {
             state.invalidate();
             rounds_to_skip = 0;
@@ -45,19 +45,20 @@ pub(crate) async fn run(shared: Arc<ControllerContext>, stop: CancellationToken)
         }
         if rounds_to_skip > 0 && stop.run_until_cancelled(is_idle(&shared)).await == Some(true) {
             rounds_to_skip -= 1;
-            delay = Duration::ZERO;
+            rest = Rest::NONE;
             add(&shared.metrics.rounds, 1);
             continue;
         }
         rounds_to_skip = 0;
         let start = Instant::now();
+        let rate = shared.rate();
         let span = tracing::debug_span!("dispatch.round");
         let work = round(&shared, &mut state).instrument(span);
         let Some(result) = stop.run_until_cancelled(work).await else { break };
         add(&shared.metrics.rounds, 1);
 
         shared.metrics.durations.dispatched(start.elapsed());
-        delay = backpressure::delay_after(start.elapsed(), shared.rate(), MAX_BACKPRESSURE_DELAY);
+        rest = Rest::after(start.elapsed(), rate, MAX_BACKPRESSURE_DELAY);
         debounce = DEBOUNCE;
         match result {
             Ok(summary) => {
@@ -87,17 +88,18 @@ async fn is_idle(shared: &ControllerContext) -> bool {
         && findings::is_dispatch_idle(&shared.database).await.unwrap_or(false)
 }
 
-/// Waits for the interval plus the backpressure `delay`. Without a delay, a request ends the wait
-/// early, but not before `debounce` has passed.
-async fn next_round(shared: &ControllerContext, delay: Duration, debounce: Duration) {
+/// Waits for the rest and the interval. Without a rest, a request ends the wait early, but not
+/// before `debounce` has passed.
+async fn next_round(shared: &ControllerContext, rest: Rest, debounce: Duration) {
+    rest.wait(&shared.database).await;
     let interval = shared.settings.dispatch.interval;
     let requested = async {
         tokio::time::sleep(debounce.min(interval)).await;
         shared.trigger.dispatch_requested().await;
     };
     tokio::select! {
-        () = tokio::time::sleep(shared.rng.jitter(interval) + delay) => {}
-        () = requested, if delay.is_zero() => {}
+        () = tokio::time::sleep(shared.rng.jitter(interval)) => {}
+        () = requested, if rest.length(&shared.database).is_zero() => {}
     }
 }
 

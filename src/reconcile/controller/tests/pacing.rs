@@ -3,6 +3,7 @@
 use super::{ALWAYS_MET_GOAL, ControllerFixture, fast_settings, goal_state, setup};
 use trued_db::Engine;
 use trued_db::reconcile::goals;
+use trued_db::testing::throttle;
 use trued_model::goal::{GoalEvent, GoalState};
 use trued_testkit::on_each_engine;
 
@@ -66,6 +67,22 @@ on_each_engine! {
             let ended = async |fixture: &ControllerFixture| fixture.query_i64(running).await == 0;
             fixture.wait_until("the cancelled queries end", ended).await;
         }
+        stop.cancel();
+    }
+
+    #[ignore = "slow"]
+    async fn evaluations_resume_when_backpressure_ends(scratch) {
+        let mut fixture = setup(scratch, 0).await;
+        let header = "-- timeout: 4s\n-- schedule: * * * * * *\n";
+        fixture.write_goal("slow", &format!("{header}{ENDLESS_GOAL}"));
+        let mut settings = fast_settings();
+        settings.goals.concurrency = 1;
+        // At this rate the evaluation is followed by a rest of two minutes, longer than the wait.
+        throttle(fixture.db(), 3, 100);
+        let stop = fixture.run(settings).await;
+        wait_for_evaluations(&fixture, "slow", 1).await;
+        throttle(fixture.db(), 100, 100);
+        wait_for_evaluations(&fixture, "slow", 2).await;
         stop.cancel();
     }
 
