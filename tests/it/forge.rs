@@ -106,6 +106,18 @@ fn forge_that_hangs_gets_few_logins_and_its_readers_get_grace() {
 
 #[test]
 #[ignore = "runs with --full"]
+fn logins_that_a_forge_never_answered_fail_no_read_after_its_return() {
+    run("parity", "forge_returns_without_answering");
+}
+
+#[test]
+#[ignore = "runs with --full"]
+fn read_without_grace_waits_out_a_hang_and_delays_no_other() {
+    run("parity", "grace_covers_only_some_reads_of_a_token");
+}
+
+#[test]
+#[ignore = "runs with --full"]
 fn health_names_a_repository_that_is_only_ever_relayed() {
     run("parity", "lasting_relays_are_reported");
 }

@@ -7,6 +7,7 @@ import hashlib
 import hmac
 import http.client
 import json
+import threading
 import time
 import urllib.parse
 from collections.abc import Iterator
@@ -206,6 +207,44 @@ def forge_rejects_after_the_timeout() -> None:
             same(set(pool.map(lambda token: advertise("acme/app", token)[0], tokens)), {200})
         time.sleep(2)
         assert forge.failed_logins < 30, forge.failed_logins
+
+
+def hang_with_every_login(forge: Forge, tokens: list[str]) -> None:
+    """Has the forge swallow as many logins as may be in flight. Later requests get an answer."""
+    assert all(in_parallel(lambda token: tip("acme/app", token), tokens))
+    forge.answers.clear()
+    with trying("acme/app", tokens):
+        overdue = "forge_refusals WHERE kind = 'known-trial' AND refused_at + 6000 < (SELECT now FROM clock)"
+        wait_until("all logins are overdue", lambda: count(overdue) == len(tokens))
+    forge.answers = threading.Event()
+    forge.answers.set()
+
+
+def forge_returns_without_answering() -> None:
+    forge = Forge()
+    tokens = [f"job-{number}" for number in range(22)]
+    head = forge.create("acme/app", [STORED, "new", *tokens])
+    with Fleet(authorizer=forge.authorizer, authorizer_cache="0s"):
+        mirror_acme(forge)
+        hang_with_every_login(forge, tokens)
+        same(in_parallel(lambda token: advertise("acme/app", token)[0], ["job-0", "new"]), [200] * 2)
+        same(tip("acme/app", "new"), head)
+
+
+def grace_covers_only_some_reads_of_a_token() -> None:
+    forge = Forge()
+    tokens = [f"job-{number}" for number in range(22)]
+    forge.create("acme/app", [STORED, *tokens])
+    forge.create("acme/other", [STORED, *tokens])
+    with Fleet(authorizer=forge.authorizer, authorizer_cache="0s", authorizer_grace="1h"):
+        mirror_acme(forge)
+        assert tip("acme/other", "job-1")
+        hang_with_every_login(forge, tokens)
+        with concurrent.futures.ThreadPoolExecutor() as pool:
+            without_grace = pool.submit(advertise, "acme/other", "job-0")
+            same([advertise("acme/app", "job-0")[0] for _ in range(5)], [200] * 5)
+            assert without_grace.running(), "grace waited for the read that has none"
+            same(without_grace.result()[0], 200)
 
 
 def clients_leave_before_their_logins_fail() -> None:

@@ -35,7 +35,7 @@ use std::time::Duration;
 use store::{Allowed, Login, Store};
 use tokio::time::Instant;
 use trials::{Applicant, Exchange, Trials};
-use trued_db::access::forge_refusals::TRIAL_PATIENCE;
+use trued_db::access::forge_refusals::{TRIAL_LIFETIME, TRIAL_PATIENCE};
 use trued_model::id::RepositoryId;
 use trued_model::permissions::ANONYMOUS_USER;
 use trued_replication::creation::CreationQuota;
@@ -159,7 +159,7 @@ impl ForgeAuthorizer {
 
     /// Lets a read that was allowed continue for this long while the forge is down.
     pub fn with_grace(self, grace: Duration) -> Self {
-        Self { grace, ..self }
+        Self { grace, logins: Logins::new(!grace.is_zero()), ..self }
     }
 
     pub(super) fn with_database(self, db: &trued_db::Database) -> Self {
@@ -278,7 +278,9 @@ impl ForgeAuthorizer {
         let has_credentials = grant.allowed.as_ref().is_some_and(|by| by.login != Login::of(None));
         if let (Some(store), Some(peer), true) = (&self.store, &grant.peer, has_credentials) {
             let applicant = Applicant::new(&store.db, address, &peer.url);
-            self.trials.start(applicant, RELAY_TRIAL, relay).await.unwrap_or_default();
+            let start = self.trials.start(applicant, RELAY_TRIAL, relay);
+            // The caller learns of a refusal from the dropped relay.
+            let _ = tokio::time::timeout(TRIAL_LIFETIME, start).await;
         } else {
             relay.await;
         }
@@ -326,18 +328,24 @@ impl ForgeAuthorizer {
         let login = Login::of(*credentials);
         let may_compare =
             || !login.is_guessable || self.passwords.allows_lookup(*address, &login.unkeyed());
+        let allowed = Allowed { login, question: url.to_string(), asked_at };
+        let read = repository.filter(|_| *access == Some(Access::Read));
+        let graced = read.filter(|_| !self.grace.is_zero());
         let reply = match &self.store {
             Some(store) if self.is_upstream() && credentials.is_some() => {
                 if !may_compare() {
                     return AuthDecision::Unavailable;
                 }
-                let request = self.advertisement(url, *credentials);
-                self.logins.check(&self.trials, store, login, *address, url, request).await
+                let applicant = Applicant::new(&store.db, *address, url);
+                let request = || self.advertisement(url, *credentials);
+                let has_grace = async {
+                    let Some(id) = graced else { return false };
+                    self.within_grace(question, &allowed, id, false).await.is_some()
+                };
+                self.logins.check(&self.trials, store, login, &applicant, request, has_grace).await
             }
             _ => self.ask(question, *credentials).await,
         };
-        let allowed = Allowed { login, question: url.to_string(), asked_at };
-        let read = repository.filter(|_| *access == Some(Access::Read));
         let decision = match reply {
             Reply::Advertised(peer) => {
                 let peer = Some(peer);
@@ -352,7 +360,7 @@ impl ForgeAuthorizer {
                 decision
             }
             Reply::Down | Reply::Limited => {
-                let Some(id) = read.filter(|_| !self.grace.is_zero() && may_compare()) else {
+                let Some(id) = graced.filter(|_| may_compare()) else {
                     return AuthDecision::Unavailable;
                 };
                 let is_limited = reply == Reply::Limited && credentials.is_some();

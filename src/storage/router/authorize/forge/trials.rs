@@ -53,6 +53,8 @@ pub(super) struct Applicant {
     pub(super) is_known: bool,
     /// Whether it waits for the end of a pause.
     pub(super) may_wait: bool,
+    /// Whether it waits for trials that the forge does not answer.
+    pub(super) outwaits_hang: bool,
 }
 
 #[derive(Debug)]
@@ -65,7 +67,7 @@ impl Applicant {
     /// For credentials that the forge has just accepted.
     pub(super) fn new(db: &Database, address: IpAddr, url: &Url) -> Self {
         let host = split_url(url.as_str()).0.to_owned();
-        Self { db: db.clone(), address, host, is_known: true, may_wait: false }
+        Self { db: db.clone(), address, host, is_known: true, may_wait: false, outwaits_hang: true }
     }
 
     async fn count(&self, own: Option<&Trial>) -> trued_db::Result<FailedLogins> {
@@ -85,16 +87,16 @@ impl Trials {
         hold: Duration,
         mut exchange: Exchange,
     ) -> Result<(), Refusal> {
-        let Applicant { db, address, is_known, may_wait, .. } = &applicant;
+        let Applicant { db, address, is_known, may_wait, outwaits_hang, .. } = &applicant;
         let queue = self.queues.of((*address, *is_known));
         let _head = if *may_wait { Some(queue.lock().await) } else { None };
         loop {
             let gate = self.gates.of(*is_known).lock_owned().await;
             let seen = quickly(db, applicant.count(None)).await;
             match admission(&seen.unwrap_or_else(|| self.own.lock().count()), *is_known) {
-                Admission::Hanging => return Err(Refusal::Hanging),
+                Admission::Hanging if !outwaits_hang => return Err(Refusal::Hanging),
                 Admission::Paused if !may_wait => return Err(Refusal::Paused),
-                Admission::Paused => {
+                Admission::Paused | Admission::Hanging => {
                     drop(gate);
                     sleep(PAUSED_POLL_INTERVAL).await;
                     continue;
@@ -206,7 +208,8 @@ mod tests {
         let url = "https://forge.example/a.git".parse().unwrap();
         let login = async |number: u8| {
             let address = Ipv4Addr::new(192, 0, 2, number).into();
-            let applicant = Applicant { is_known, ..Applicant::new(db, address, &url) };
+            let applicant =
+                Applicant { is_known, outwaits_hang: false, ..Applicant::new(db, address, &url) };
             let exchange = async move {
                 sleep(forge.map_or(TRIAL_LIFETIME, |_| Duration::from_millis(300))).await;
                 forge == REJECTS
