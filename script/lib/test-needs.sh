@@ -58,6 +58,9 @@ provide_for_tests() {
 # Usage: provide_version NAME PACKAGE[=VERSION] [PROGRAM]. Exports a `bin` directory as
 # TRUED_TEST_NAME, unless that is set: the program's, if it has that version, or else conda-forge's.
 provide_version() {
+    # PostgreSQL does not run as root, and its user cannot reach a checkout in root's home.
+    local downloads=$downloads
+    [ "$(id -u)" -ne 0 ] || downloads=/var/cache/trued-test
     local variable=TRUED_TEST_$1 place=$downloads/${2/=/-}
     [ -z "${!variable:-}" ] || return 0
     if [ -x "${3:-}" ] && [[ $("$3" --version) == *" ${2#*=}."* ]]; then
