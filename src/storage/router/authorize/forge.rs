@@ -342,7 +342,10 @@ impl ForgeAuthorizer {
                     let Some(id) = graced else { return false };
                     self.within_grace(question, &allowed, id, false).await.is_some()
                 };
-                self.logins.check(&self.trials, store, login, &applicant, request, has_grace).await
+                let check =
+                    self.logins.check(&self.trials, store, login, &applicant, request, has_grace);
+                // Boxed because the future is large, and most decisions are cached.
+                Box::pin(check).await
             }
             _ => self.ask(question, *credentials).await,
         };
