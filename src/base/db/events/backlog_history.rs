@@ -96,7 +96,8 @@ pub async fn bytes_of(db: &Database, backlog: &[&GoalBacklog]) -> Result<i64> {
 }
 
 /// Adds `sample` to its minute, and summarizes the repairs since the previous sample.
-pub async fn record(db: &Database, mut sample: Sample) -> Result<()> {
+/// `healing_goals` are those whose findings are not routine.
+pub async fn record(db: &Database, mut sample: Sample, healing_goals: Vec<String>) -> Result<()> {
     let mut tx = Tx::begin(db).await?;
     let sql = r"/* backlog_history::latest */
         SELECT sampled_at, findings, findings_by_goal, bytes_to_copy,
@@ -109,7 +110,8 @@ pub async fn record(db: &Database, mut sample: Sample) -> Result<()> {
 
     let earliest = sample.sampled_at - MAX_CATCH_UP;
     let since = previous.as_ref().map_or(earliest, |previous| previous.sampled_at.max(earliest));
-    repairs::summarize(&mut tx, since - COMMIT_DELAY..sample.sampled_at - COMMIT_DELAY).await?;
+    let period = since - COMMIT_DELAY..sample.sampled_at - COMMIT_DELAY;
+    repairs::summarize(&mut tx, period, &Strings(healing_goals)).await?;
 
     if let Some(previous) = previous.filter(|previous| previous.minute() == sample.minute()) {
         sample.raise_to(previous);

@@ -23,8 +23,13 @@ struct Summary {
     failed: i64,
 }
 
-/// Adds the attempts that finished in `period`, except the routine ones that succeeded.
-pub(super) async fn summarize(tx: &mut Tx, period: Range<Timestamp>) -> Result<()> {
+/// Adds the attempts that finished in `period`. Successes of a routine step count only for
+/// `healing_goals`, since one step can both check on a schedule and mend a fault.
+pub(super) async fn summarize(
+    tx: &mut Tx,
+    period: Range<Timestamp>,
+    healing_goals: &Strings,
+) -> Result<()> {
     let sql = r"/* events::finished_attempts */
         SELECT repair,
                min(COALESCE(started_at, finished_at)) AS started_at,
@@ -34,12 +39,13 @@ pub(super) async fn summarize(tx: &mut Tx, period: Range<Timestamp>) -> Result<(
           FROM attempt_history
          WHERE finished_at >= $1
            AND finished_at < $2
-           AND (outcome IN ('failed', 'lost') OR (outcome = 'succeeded' AND step {NOT IN $3}))
+           AND (outcome IN ('failed', 'lost')
+                OR (outcome = 'succeeded' AND (step {NOT IN $3} OR goal {IN $4})))
          GROUP BY repair";
     let routine = Step::ALL.iter().filter(|step| step.is_routine());
     let routine = Strings(routine.map(ToString::to_string).collect());
-    let summaries: Vec<Summary> =
-        tx.query(sql).bind(period.start).bind(period.end).bind(&routine).fetch_all().await?;
+    let query = tx.query(sql).bind(period.start).bind(period.end);
+    let summaries: Vec<Summary> = query.bind(&routine).bind(healing_goals).fetch_all().await?;
     for summary in &summaries {
         if !extend(tx, summary).await? {
             insert(tx, summary).await?;

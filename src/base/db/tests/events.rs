@@ -69,7 +69,8 @@ async fn sample(db: &Database, at: Timestamp) {
     let goals = backlog::counts(db).await.unwrap().goals;
     let bytes = backlog_history::bytes_of(db, &Vec::from_iter(&goals)).await.unwrap();
     let counts = availability::count(db).await.unwrap();
-    backlog_history::record(db, Sample::new(at, &goals, bytes, Some(&counts))).await.unwrap();
+    let sample = Sample::new(at, &goals, bytes, Some(&counts));
+    backlog_history::record(db, sample, vec!["healing".to_owned()]).await.unwrap();
 }
 
 on_each_engine! {
@@ -160,6 +161,18 @@ on_each_engine! {
             listed(db, EventFilter::default()).await,
             ["resync ran: 1 succeeded and 0 failed", "resync ran: 2 succeeded and 1 failed"]
         );
+    }
+
+    async fn a_routine_step_is_an_event_when_it_heals(db) {
+        let on = fileservers(db, 1).await;
+        let id = repository(db, "r", 1, &on).await.id;
+        let now = db.now().await.unwrap();
+        add_attempt(db, id, ("reconcile-lfs", "succeeded"), on[0], now.as_millis()).await;
+        execute(db, "UPDATE attempt_history SET goal = 'healing'").await;
+        add_attempt(db, id, ("reconcile-lfs", "succeeded"), on[0], now.as_millis() + 1).await;
+        sample(db, now + Duration::from_secs(10)).await;
+        let events = listed(db, EventFilter::default()).await;
+        assert_eq!(events, ["reconcile-lfs ran: 1 succeeded and 0 failed"]);
     }
 
     async fn a_gap_lasts_until_the_replica_is_back_in_sync_or_replaced(db) {

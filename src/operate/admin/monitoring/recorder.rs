@@ -76,7 +76,9 @@ impl Recorder {
 
         let bytes = backlog_history::bytes_of(db, &awaiting_copies(admin, &backlog)).await?;
         let sample = Sample::new(now, &backlog.goals, bytes, status.repositories.as_ref());
-        Ok(backlog_history::record(db, sample).await?)
+        let healing = status.goals.iter().filter(|goal| !goal.is_routine());
+        let healing = healing.map(|goal| goal.name.clone()).collect();
+        Ok(backlog_history::record(db, sample, healing).await?)
     }
 }
 
