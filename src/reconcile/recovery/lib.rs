@@ -24,8 +24,8 @@ pub use error::{Fault, RecoveryError};
 use trued_db::Database;
 use trued_rpc::AgentClient;
 
-/// The actor in the audit log.
-const ACTOR: &str = "local";
+/// The actor in the audit log. Only the request for a rebuild is an operator's.
+const ACTOR: &str = "trued";
 
 /// The database to recover, and a client with a controller's credentials.
 #[derive(Clone, Copy)]

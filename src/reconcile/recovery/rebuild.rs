@@ -8,7 +8,9 @@ use super::report::RebuildReport;
 use super::roll_forward::Unscanned;
 use crate::disks::{DiskCursor, ScanTarget, next_repository, scan_targets};
 use crate::revocations::rebuild::RevocationRebuild;
-use crate::{ACTOR, Fleet, RecoveryError};
+use trued_model::operator::Operator;
+
+use crate::{Fleet, RecoveryError};
 use futures::future::{join_all, try_join_all};
 use serde_json::json;
 use std::collections::{BTreeSet, HashMap};
@@ -156,7 +158,8 @@ pub async fn run(
             "gone": options.gone,
         });
         let action = AuditAction::InventoryRebuild;
-        let event = AuditEvent { actor: ACTOR, action, subject: "fleet", reason: None, detail };
+        let actor = Operator::LOCAL;
+        let event = AuditEvent { actor, action, subject: "fleet", reason: None, detail };
         audit::append(context.db, &event).await?;
     }
     Ok(report)
