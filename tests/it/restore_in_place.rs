@@ -161,6 +161,7 @@ fn object_that_every_replica_has_lost_comes_from_an_older_backup() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn stale_backup_needs_an_admin_and_a_returning_replica_cannot_undo_the_restore() {
     let mut site = Site::start();
     let lost = site.push("not backed up");
@@ -183,6 +184,7 @@ fn stale_backup_needs_an_admin_and_a_returning_replica_cannot_undo_the_restore()
     site.wait_until_healthy();
     site.push("afterwards");
     assert!(!site.restore(&["--in-place"]).status.success(), "a rerun must not discard pushes");
+    assert!(!site.restore(&["--in-place", "--dry-run"]).status.success());
 }
 
 #[test]

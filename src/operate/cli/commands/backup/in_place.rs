@@ -43,7 +43,7 @@ pub(super) async fn run(global: &GlobalArgs, args: &RestoreArgs) -> anyhow::Resu
             );
         }
         // Otherwise a repeated command would discard the pushes since its first run.
-        if args.point.is_none() && args.at.is_none() && !dry_run {
+        if args.point.is_none() && args.at.is_none() {
             let error = CliError::usage(format!("{name} is available, and newer than its backup"));
             return Err(error.hint(format!("to discard its pushes, pass --point {point}")).into());
         }
