@@ -336,7 +336,7 @@ fn conclude(
     let point = manifest.id;
     let time = format_timestamp(manifest.time(), clock::now());
     let fallback = damage.map(|why| format!("; fell back because {why}")).unwrap_or_default();
-    let message = format!("repository {id}, point {point} of {time}{fallback}");
+    let message = format!("from repository {id}, point {point} of {time}{fallback}");
     if lost.is_empty() {
         return Conclusion { outcome, message };
     }
