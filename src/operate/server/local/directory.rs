@@ -137,6 +137,12 @@ impl DataDirectory {
             write_atomically(&version, &format!("{FORMAT_VERSION}\n"))?;
         }
 
+        // The directory is often inside a work tree, where `git add .` would stage its secrets.
+        let ignored = path.join(".gitignore");
+        if !ignored.exists() {
+            write_atomically(&ignored, "/*\n!/policy.toml\n!/goals/\n!/repairs/\n!/data/\n")?;
+        }
+
         let keys = path.join("keys");
         fs::create_dir_all(&keys)
             .and_then(|()| fs::set_permissions(&keys, Permissions::from_mode(0o700)))
@@ -334,6 +340,17 @@ mod tests {
             assert_eq!(path.metadata().unwrap().mode() & 0o777, 0o700);
             fs::set_permissions(&path, Permissions::from_mode(0o777)).unwrap();
         }
+    }
+
+    #[test]
+    fn git_sees_only_the_policy() {
+        let work_tree = tempfile::tempdir().unwrap();
+        trued_testkit::git::git(work_tree.path(), &["init"]);
+        let data = DataDirectory::acquire(&work_tree.path().join("data")).unwrap();
+        fs::write(data.credentials_path("controller"), "").unwrap();
+        fs::write(data.path().join("policy.toml"), "").unwrap();
+        let staged = trued_testkit::git::git(work_tree.path(), &["add", "--dry-run", "."]);
+        assert_eq!(staged, "add 'data/policy.toml'");
     }
 
     #[test]
