@@ -39,7 +39,8 @@ fn commit_until(server: &PostgresServer, clients: usize, condition: &str) {
         server.query("trued", "INSERT INTO writes DEFAULT VALUES");
         let count = format!("SELECT count(*) FROM pg_stat_replication WHERE {condition}");
         let count = server.query("trued", &count);
-        if count == clients.to_string() { Ok(()) } else { Err(count) }
+        let all = || server.query("trued", "SELECT * FROM pg_stat_replication");
+        if count == clients.to_string() { Ok(()) } else { Err(all()) }
     });
 }
 
@@ -56,7 +57,8 @@ fn shared_directory(parent: &Path, name: &str) -> PathBuf {
 fn only_standbys_warn_and_only_slow_flushes_lag() {
     let temporary = tempfile::tempdir().expect("create directory");
     let directory = |name: &str| shared_directory(temporary.path(), name);
-    let settings = ["fsync=off", "wal_level=logical", "max_wal_senders=10"];
+    // The checkpoint of a backup would remove the WAL that a client without a slot has yet to read.
+    let settings = ["fsync=off", "wal_level=logical", "max_wal_senders=10", "wal_keep_size=1GB"];
     let Some(server) = PostgresServer::start(temporary.path(), &settings) else {
         return trued_testkit::skip("no PostgreSQL server is installed");
     };
