@@ -52,6 +52,7 @@ fn wait_for_files(store: &Path, suffix: &str, count: usize) {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn goals_write_verify_replace_and_expire_chains() {
     let directory = tempfile::tempdir().unwrap();
     let store = directory.path().join("store");

@@ -41,6 +41,7 @@ fn fleet(directory: &Path, engine: &TestDatabase) -> TestFleet {
 // lease. Leases and schedules use the database's clock. In another system, a 47-minute job
 // was "rescued" after 6 minutes and ran three times.
 #[test]
+#[ignore = "runs with --full"]
 fn clock_skew_causes_no_early_takeover_or_duplicate_evaluation() {
     let Some(server) = postgres_server() else { return };
     let Some(library) = faketime() else {

@@ -142,6 +142,7 @@ fn mirror_push_with_many_refs_succeeds() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn concurrent_first_pushes_create_one_repository() {
     let directory = tempfile::tempdir().expect("create directory");
     let engine = TestDatabase::sqlite(directory.path());
@@ -247,6 +248,7 @@ fn concurrent_pushes_keep_their_own_results() {
 // In each round, two routers concurrently push different commits to one branch. At most one may
 // win.
 #[test]
+#[ignore = "runs with --full"]
 fn at_most_one_conflicting_push_wins() {
     let rounds = env_size("TRUED_TEST_ROUNDS", 25);
     let directory = tempfile::tempdir().expect("create directory");

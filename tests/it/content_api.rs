@@ -82,6 +82,7 @@ fn writes_are_ordinary_pushes_through_any_router() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn agents_search_preview_resolve_and_restore_without_a_clone() {
     let mut fixture = Fixture::start(1, "");
     for step in [

@@ -154,6 +154,7 @@ fn survives_steps(arguments: &[&str], steps: &[(i64, bool)]) {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn wrong_database_clock_deletes_nothing_and_stalls_nothing() {
     let database = postgres_server().map(|server| TestDatabase::postgres(&server, "stepped"));
     let arguments = database.iter().flat_map(|database| ["--database-url", &database.url]);

@@ -271,6 +271,7 @@ fn impossible_drain_is_rejected_immediately() {
 // Two concurrent drains during clones. Leaving replicas serve as sources, and a
 // drain ends only when no process remains.
 #[test]
+#[ignore = "runs with --full"]
 fn concurrent_drains_wait_for_running_clones() {
     // With a cache, git would finish without waiting for the slow clone.
     let config = tempfile::NamedTempFile::new().expect("create file");
@@ -355,6 +356,7 @@ fn concurrent_drains_wait_for_running_clones() {
 // Each blocked repository is reported and does not block the others. The
 // timeout is honoured and the drain can be cancelled.
 #[test]
+#[ignore = "runs with --full"]
 fn blocked_drain_reports_cause_and_can_be_cancelled() {
     let mut up = LocalFleet::quiet(&["--fileservers", "4", "--no-respawn", "--grace", "1h"]);
     import_repositories(&up);

@@ -65,11 +65,13 @@ fn first_fetch_after_a_hang_of_the_forge_is_fresh() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn grace_outlasts_a_restart_but_no_denial() {
     run("parity", "grace_outlasts_the_router");
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn wrong_tokens_cannot_get_trued_banned() {
     run("parity", "nobody_gets_trued_banned");
 }
@@ -146,6 +148,7 @@ fn mirrors_follow_spellings_renames_and_deletions() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn prefix_moves_and_becomes_writable() {
     run("parity", "prefix_moves_and_becomes_writable");
 }

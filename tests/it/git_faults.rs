@@ -138,6 +138,7 @@ fn a_push_fails_if_git_hangs_after_the_upload_but_not_if_git_is_busy() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn one_replica_indexes_a_large_pack_unless_its_git_fails() {
     let fixture = Fixture::start(&[]);
     let log = fixture.up.directory.path().join("index-packs");

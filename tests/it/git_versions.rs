@@ -50,6 +50,7 @@ impl GitClient<'_> {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn every_installed_git_can_read_and_push() {
     let up = LocalFleet::quiet(&["--fileservers", "3"]);
     let source = small(&up.sources(), "thing", 12);

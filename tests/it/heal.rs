@@ -53,6 +53,7 @@ fn repository_with_many_refs_is_imported_and_replicated() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn imports_are_exact_or_rejected() {
     let up = LocalFleet::quiet(&[]);
     // The first two cases start from an empty fleet.

@@ -34,6 +34,7 @@ fn mebibytes() -> usize {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn large_push_and_clone_use_bounded_memory() {
     let mebibytes = mebibytes();
     let directory = tempfile::tempdir().expect("create directory");

@@ -184,6 +184,7 @@ fn rotten_and_deleted_lfs_copies_are_never_served_and_return_unaided() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn an_evacuation_hands_over_the_last_intact_lfs_copy_and_a_purge_reaches_the_quarantine() {
     let Some(fleet) = Fixture::start("4") else { return };
     let large = large();

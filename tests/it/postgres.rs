@@ -92,6 +92,7 @@ fn database_outages_are_reported_and_work_resumes() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn repository_that_a_failover_forgot_keeps_its_id_and_is_recovered() {
     if !require_git_lfs() {
         return;
@@ -163,6 +164,7 @@ fn repository_that_a_failover_forgot_keeps_its_id_and_is_recovered() {
 
 // Commits block while reads stay fast.
 #[test]
+#[ignore = "runs with --full"]
 fn missing_synchronous_standby_is_reported_and_recovers() {
     let directory = tempfile::tempdir().expect("create directory");
     let Some(server) = PostgresServer::start(directory.path(), &[]) else {

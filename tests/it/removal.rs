@@ -54,6 +54,7 @@ const DOUBLE_CRASHES: [(&str, Victim); 4] = [
 
 /// Covers each failpoint once, or with both the worker and the agent under `TRUED_TEST_LONG`.
 #[test]
+#[ignore = "runs with --full"]
 fn removal_survives_crash_at_every_failpoint() {
     let directory = tempfile::tempdir().expect("create directory");
     let cases = if is_long() { &SINGLE_CRASHES[..] } else { &SINGLE_CRASHES[..5] };

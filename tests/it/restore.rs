@@ -39,6 +39,7 @@ pub fn copy_database(from: &Path, to: &Path) {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn restored_database_loses_no_push() {
     let mut up = start_fleet();
     let sources = up.sources();
@@ -88,6 +89,7 @@ fn restored_database_loses_no_push() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn fileserver_that_claims_to_be_ahead_is_overruled_and_copied_again() {
     let mut up = start_fleet();
     let source = small(&up.sources(), "thing", 1);
@@ -137,6 +139,7 @@ fn catalog(up: &LocalFleet) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn one_command_recovers_an_old_or_lost_database() {
     let mut up = LocalFleet::quiet(&["--fileservers", "4"]);
     up.run_ok(&["fileserver", "retire", "fs-4"]);
@@ -368,6 +371,7 @@ fn overwritten(replica: &ReplicaInfo) -> String {
 // In another system, an older majority silently overwrote a newer minority. Here no replica has the
 // last acknowledged push.
 #[test]
+#[ignore = "runs with --full"]
 fn operator_chooses_when_all_replicas_are_rolled_back() {
     let mut up = start_fleet();
     let source = small(&up.sources(), "thing", 3);

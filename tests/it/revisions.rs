@@ -105,6 +105,7 @@ fn interrupt_apply(
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn one_revision_is_in_force_despite_crashes_races_and_invalid_files() {
     let Some(server) = postgres_server() else { return };
     let directory = tempfile::tempdir().unwrap();

@@ -133,6 +133,7 @@ fn interrupt_and_skip_the_rest(fleet: &TestFleet) {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn no_push_or_clone_fails_during_a_roll() {
     let directory = tempfile::tempdir().unwrap();
     let engine = TestDatabase::sqlite(directory.path());

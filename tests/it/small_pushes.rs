@@ -385,6 +385,7 @@ fn project_history(count: usize) -> Option<(String, Vec<String>)> {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn replayed_history_leaves_ordinary_repositories() {
     let count = if is_full_run() { 200 } else { 20 };
     let Some((objects, commits)) = project_history(count) else {

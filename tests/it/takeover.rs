@@ -36,6 +36,7 @@ fn engines(directory: &Path, name: &str) -> Vec<TestDatabase> {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn killed_workers_transfer_is_taken_over() {
     let directory = tempfile::tempdir().expect("create directory");
     for (n, engine) in engines(directory.path(), "takeover").iter().enumerate() {
@@ -76,6 +77,7 @@ fn killed_workers_transfer_is_taken_over() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn worker_resuming_after_lease_expiry_is_fenced() {
     let directory = tempfile::tempdir().expect("create directory");
     for (n, engine) in engines(directory.path(), "wakes").iter().enumerate() {

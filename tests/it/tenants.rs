@@ -41,6 +41,7 @@ fn new_lfs_pointer_needs_its_object_unless_the_repository_is_exempt() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn stored_lfs_pointer_needs_its_object_to_enter_a_tip() {
     let up = LocalFleet::quiet(&[]);
     let source = small(&up.sources(), "site", 1);

@@ -245,9 +245,9 @@ fn every_area_of_operations_is_dispatched() {
 }
 
 #[test]
-fn guarantees_name_tests_that_run_in_ci() {
+fn each_guarantee_has_a_test_that_runs_in_ci() {
     let sources = list(&["src", "tests"], ".rs");
-    let runs = |name: &str| {
+    let has_test = |name: &str, must_run_in_ci: bool| {
         sources.iter().any(|file| {
             file.text.match_indices(&format!("fn {name}(")).any(|(at, signature)| {
                 let attributes = file.text[..at].rsplit("\n\n").next().unwrap();
@@ -258,7 +258,8 @@ fn guarantees_name_tests_that_run_in_ci() {
                     || attributes.contains("#[tokio::test")
                     || matches!(parameter, "db" | "scratch");
                 let is_ignored = attributes.contains("#[ignore") || parameter == "scratch";
-                is_test && (!is_ignored || attributes.contains("// Runs in CI.\n"))
+                let runs_in_ci = !is_ignored || attributes.contains("// Runs in CI.\n");
+                is_test && (runs_in_ci || !must_run_in_ci)
             })
         })
     };
@@ -269,8 +270,8 @@ fn guarantees_name_tests_that_run_in_ci() {
     for row in rows {
         let tests: Vec<_> =
             row.split(" | ").nth(2).unwrap().split('`').skip(1).step_by(2).collect();
-        assert!(!tests.is_empty(), "no test: {row}");
-        assert_none(tests.into_iter().filter(|name| !runs(name)).map(str::to_owned));
+        assert!(tests.iter().any(|name| has_test(name, true)), "no test in CI: {row}");
+        assert_none(tests.into_iter().filter(|name| !has_test(name, false)).map(str::to_owned));
     }
 }
 

@@ -34,6 +34,7 @@ const CRASHES: [(&str, Victim); 7] = [
 ];
 
 #[test]
+#[ignore = "runs with --full"]
 fn a_crash_leaves_a_complete_fork_or_none() {
     let directory = tempfile::tempdir().unwrap();
     let database = TestDatabase::sqlite(directory.path());

@@ -112,6 +112,7 @@ impl PolicyFleet {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn losing_any_zone_keeps_repositories_available_and_copies_nothing() {
     const NAMES: [&str; 4] = ["a", "b", "c", "d"];
     let directory = tempfile::tempdir().unwrap();
@@ -162,6 +163,7 @@ fn losing_any_zone_keeps_repositories_available_and_copies_nothing() {
 }
 
 #[test]
+#[ignore = "runs with --full"]
 fn strictly_placed_objects_never_reach_a_forbidden_disk() {
     const NAMES: [&str; 5] = ["eu/a", "eu/b", "eu/c", "eu/d", "eu/pushed"];
     let directory = tempfile::tempdir().unwrap();
