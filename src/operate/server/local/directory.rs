@@ -63,7 +63,8 @@ const MIN_FREE_SPACE: ByteSize = ByteSize::mib(16);
 /// Entries allowed in a directory without a version file: files from an interrupted start, files
 /// provided in advance (a restored database, mounted disks, goals, configuration) and file system
 /// entries.
-const ALLOWED_ENTRIES: [&str; 21] = [
+const ALLOWED_ENTRIES: [&str; 22] = [
+    ".gitignore",
     "data",
     "lock",
     "version.next",
