@@ -13,6 +13,7 @@ use trued_api_types::{
     ChangeResponse, ExplainSubject, GetRepository, RepositoryDetails, RestoreInPlace,
     RestoreInPlaceRequest, SubjectQuery, SubjectReport,
 };
+use trued_db::report::rows::AttemptRow;
 use trued_model::Timestamp;
 use trued_model::attempt::AttemptState;
 use trued_model::backup_restore::RestoreEvent;
@@ -53,13 +54,14 @@ pub(super) async fn run(global: &GlobalArgs, args: &RestoreArgs) -> anyhow::Resu
     let requested_at = client.call_with(ExplainSubject, &subject).await?.now;
     let allow_unauthenticated = args.source.allow_unauthenticated;
     let request = RestoreInPlaceRequest { point, allow_unauthenticated, reason, dry_run };
-    let response = client.call_with(RestoreInPlace::new(name), &request).await?;
+    let send = async || client.call_with(RestoreInPlace::new(name), &request).await;
+    let response = send().await?;
     output::print_value(global.output, &response, || response.message.clone())?;
     if dry_run {
         return Ok(Exit::Done);
     }
 
-    let result = follow(&client, &subject, requested_at).await?;
+    let result = follow(&client, &subject, requested_at, send).await?;
     wait_for_quorum(&client, name).await?;
     if global.output == OutputFormat::Table {
         output::line(&result);
@@ -94,11 +96,24 @@ async fn choose_point(
 async fn follow(
     client: &ApiClient,
     subject: &SubjectQuery,
-    requested_at: Timestamp,
+    mut requested_at: Timestamp,
+    repeat: impl AsyncFn() -> anyhow::Result<ChangeResponse>,
 ) -> anyhow::Result<String> {
     let mut shown = String::new();
+    let mut first_seen_at = None;
     loop {
         let report = client.call_with(ExplainSubject, subject).await?;
+        let stored_by = *first_seen_at.get_or_insert(report.now);
+        // An attempt that was already running fails for want of the request. Repeating the request
+        // ends the backoff that follows.
+        if last_attempt(&report, requested_at).is_some_and(|attempt| {
+            attempt.state == AttemptState::Failed
+                && attempt.started_at.unwrap_or(attempt.queued_at) < stored_by
+        }) {
+            requested_at = report.now;
+            repeat().await?;
+            continue;
+        }
         if let Some(result) = conclude(&report, requested_at)? {
             return Ok(result);
         }
@@ -113,15 +128,19 @@ async fn follow(
     }
 }
 
+fn last_attempt(report: &SubjectReport, requested_at: Timestamp) -> Option<&AttemptRow> {
+    report.attempts.iter().find(|attempt| {
+        attempt.step == Step::Restore.as_str()
+            && attempt.state != AttemptState::Stale
+            && attempt.finished_at.is_none_or(|at| at >= requested_at)
+    })
+}
+
 /// Returns `None` while the restore is waiting or running.
 fn conclude(report: &SubjectReport, requested_at: Timestamp) -> anyhow::Result<Option<String>> {
     let repository = report.repository.as_ref().filter(|found| found.removed_at.is_none());
     let is_pending = pending_point(repository.context("the repository was removed")?).is_some();
-    let last = report.attempts.iter().find(|attempt| {
-        attempt.step == Step::Restore.as_str()
-            && attempt.state != AttemptState::Stale
-            && attempt.finished_at.is_none_or(|at| at >= requested_at)
-    });
+    let last = last_attempt(report, requested_at);
     let message = last.and_then(|attempt| attempt.message.clone());
     let hint =
         format!("`trued why {}` shows its state; repeat the command to retry", report.subject);
