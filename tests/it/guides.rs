@@ -71,5 +71,5 @@ fn readme_has_only_the_build_scripts_besides_the_demo() {
     others.retain(|line| !README.contains(&format!("\n$ {line}")));
     let install = r#"cargo install --locked --git "file://$PWD" trued"#;
     let package = "script/package && apt install ./target/debian/trued_*.deb";
-    assert_eq!(others, ["script/run", "script/test", install, package]);
+    assert_eq!(others, ["script/run", "script/test", install, package, "trued up"]);
 }
