@@ -112,19 +112,25 @@ pub fn set_clock_error(url: &str, seconds: i64) -> Result<(), String> {
     runtime.expect("build runtime").block_on(set).map_err(|error| error.to_string())
 }
 
-/// Runs a statement on a database of either engine.
+/// Runs a statement on a database of either engine. It takes no repository locks, so it can lose a
+/// deadlock with a running fleet, and is then repeated.
 #[allow(clippy::disallowed_types, reason = "the statements are the test's own")]
 pub fn execute(url: &str, statement: String) {
-    let run = async {
+    let run = async || {
         let db = Database::open(url).await?;
         let mut tx = BulkTransaction::begin(&db).await?;
-        tx.query(sqlx::AssertSqlSafe(statement)).execute().await?;
+        tx.query(sqlx::AssertSqlSafe(statement.clone())).execute().await?;
         tx.commit().await?;
         db.close().await;
         Ok::<_, trued_db::DatabaseError>(())
     };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime.expect("build runtime").block_on(run).expect("run a statement");
+    let runtime = runtime.expect("build runtime");
+    super::wait_until("the statement commits", super::secs(60), || match runtime.block_on(run()) {
+        Ok(()) => Ok(()),
+        Err(error) if error.is_conflict() => Err(format!("{error:?}")),
+        Err(error) => panic!("{error:?}"),
+    });
 }
 
 /// Runs a statement with `psql` and returns its output.
