@@ -48,9 +48,11 @@ fn assert_paging_survives_closing_rows(browser: &Browser, up: &LocalFleet, base:
 
     open_findings(up, 1);
     browser.run(REFRESH);
-    browser.wait_for("!document.body.innerText.includes('30 of 230')");
-    let text = texts(browser, "main").concat();
-    assert!(text.contains("Earlier pages have 1."), "{text}");
+    // The timer may have updated the page while the findings were closing.
+    browser.wait_for(
+        "document.querySelector('main').innerText.includes('Earlier pages have 1.') \
+         && !document.body.innerText.includes('30 of 230')",
+    );
     browser.press(" reason");
     assert_eq!(browser.run("return document.querySelector('#bulk-reason').value"), "half a reason");
     browser.run("document.querySelector('[rel=first]').click()");
