@@ -116,7 +116,7 @@ pub fn set_clock_error(url: &str, seconds: i64) -> Result<(), String> {
 /// deadlock with a running fleet, and is then repeated.
 #[allow(clippy::disallowed_types, reason = "the statements are the test's own")]
 pub fn execute(url: &str, statement: String) {
-    let run = async || {
+    let run = async move || {
         let db = Database::open(url).await?;
         let mut tx = BulkTransaction::begin(&db).await?;
         tx.query(sqlx::AssertSqlSafe(statement.clone())).execute().await?;
