@@ -13,13 +13,17 @@ use trued_testkit::secs;
 use trued_testkit::up::replica_path;
 
 const IDLE_REPOSITORIES: usize = 300;
+const IMPORTS: usize = 10;
 /// The time within which rot in an idle replica is noticed.
 const SCRUB_AGE: Duration = secs(30 * 24 * 3_600);
 const THREE_HEARTBEATS: Duration = secs(6);
 
 /// Audits the fleet before and after the faults. `schedule` is the interval between evaluations.
 pub fn run(fleet: &ChaosFleet, model: &Model, audit: &mut HealthAudit, schedule: Duration) {
-    audit.add_idle(model, IDLE_REPOSITORIES);
+    // One command for all of them would reach its deadline on a busy machine.
+    for _ in 0..IMPORTS {
+        audit.add_idle(model, IDLE_REPOSITORIES / IMPORTS);
+    }
     std::thread::sleep(schedule);
     audit.run(fleet, model);
 
