@@ -126,7 +126,10 @@ def goals_table():
     if (RESULTS / "goals-38.json").exists():
         rows["38 million"] = measured(38)
     else:
-        line = [b + max(b - a, 0) * (38 - 5) / (5 - 1) for a, b in zip(one, five)]
+        growth = [max(b - a, 0) for a, b in zip(one, five)]
+        # Extrapolation magnifies noise, which must not make a part larger than the whole round.
+        growth[0] = max(growth)
+        line = [ms + step * (38 - 5) / (5 - 1) for ms, step in zip(five, growth)]
         rows["38 million, *extrapolated* linearly"] = line
     return table(
         ["Repositories", "CPU seconds per round", "PostgreSQL's part", "The scan's part"],
